@@ -50,7 +50,7 @@ fn main() {
             resource_policy: Some(bucket_policy),
             ..ApplicablePolicies::default()
         };
-        for (expected_outcome, resource) in [
+        for (expected_outcome, resource_arn) in [
             (
                 "allowed",
                 "arn:aws:s3:::data/home/alice/set/part-00017.parquet",
@@ -60,7 +60,7 @@ fn main() {
             let request = Request {
                 principal: &principal,
                 action: "s3:GetObject",
-                resource,
+                resource: resource_arn,
                 context: &context,
             };
             assert_eq!(
@@ -108,7 +108,7 @@ fn build_policies(filler_fields: &str, allowing_fields: &str) -> Vec<Arc<NamedPo
         let statements: Vec<String> = (0..10)
             .map(|statement_number| build_statement(policy_number, statement_number))
             .collect();
-        let text = format!(
+        let policy_json = format!(
             r#"{{"Version": "2012-10-17", "Statement": [{}]}}"#,
             statements.join(",")
         );
@@ -119,7 +119,7 @@ fn build_policies(filler_fields: &str, allowing_fields: &str) -> Vec<Arc<NamedPo
         };
         Arc::new(NamedPolicy {
             name: format!("policy {policy_number} of the user alice"),
-            policy: parse_policy(&text).expect("valid policy"),
+            policy: parse_policy(&policy_json).expect("valid policy"),
         })
     };
     (0..=10).map(build_policy).collect()

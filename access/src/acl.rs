@@ -222,7 +222,7 @@ impl Acl {
         action: &str,
         ignores_public_grants: bool,
     ) -> Option<String> {
-        let resource_name = match resource_kind {
+        let resource_kind_name = match resource_kind {
             AclResource::Bucket => "bucket",
             AclResource::Object => "object",
         };
@@ -233,7 +233,7 @@ impl Acl {
                 .any(|permission| permission.permits(resource_kind, action))
         {
             return Some(format!(
-                "the {resource_name}'s owner may read and change its ACL"
+                "the {resource_kind_name}'s owner may read and change its ACL"
             ));
         }
         let grant = self.grants.iter().find(|grant| {
@@ -242,7 +242,7 @@ impl Acl {
                 && !(ignores_public_grants && grant.grantee.is_public())
         })?;
         Some(format!(
-            "the {resource_name}'s ACL grants {} to {}",
+            "the {resource_kind_name}'s ACL grants {} to {}",
             grant.permission.name(),
             grant.grantee
         ))
@@ -256,22 +256,22 @@ impl Acl {
         (!is_default).then(|| serde_json::to_string(&self.grants).unwrap_or_default())
     }
 
-    /// Parses the output of `encode_grants`. If `text` is `None`, returns the default ACL. If
+    /// Parses the output of `encode_grants`. If `grants_json` is `None`, returns the default ACL. If
     /// parsing fails, returns an ACL with no grants.
-    pub fn from_encoded_grants(owner_id: &str, text: Option<&str>) -> Self {
-        let Some(text) = text else {
+    pub fn from_encoded_grants(owner_id: &str, grants_json: Option<&str>) -> Self {
+        let Some(grants_json) = grants_json else {
             return Self::private(owner_id);
         };
         Self {
             owner_id: owner_id.to_owned(),
-            grants: serde_json::from_str(text).unwrap_or_default(),
+            grants: serde_json::from_str(grants_json).unwrap_or_default(),
         }
     }
 }
 
-pub fn full_control_grant(user_id: &str) -> Grant {
+pub fn full_control_grant(canonical_id: &str) -> Grant {
     Grant {
-        grantee: Grantee::User(user_id.to_owned()),
+        grantee: Grantee::User(canonical_id.to_owned()),
         permission: Permission::FullControl,
     }
 }
@@ -280,7 +280,7 @@ pub fn full_control_grant(user_id: &str) -> Grant {
 mod tests {
     use super::*;
 
-    fn user(name: &str) -> Principal {
+    fn user_principal(name: &str) -> Principal {
         Principal {
             kind: PrincipalKind::User,
             user_name: Some(name.to_owned()),
@@ -356,7 +356,11 @@ mod tests {
 
     #[test]
     fn grants_apply_to_their_grantees() {
-        let (anonymous, bob, carol) = (Principal::anonymous(), user("bob"), user("carol"));
+        let (anonymous, bob, carol) = (
+            Principal::anonymous(),
+            user_principal("bob"),
+            user_principal("carol"),
+        );
         let requesters = [(&anonymous, None), (&bob, Some("bob")), (&carol, None)];
         let can_each_requester_read = |grantee: Grantee, ignores_public_grants| {
             let acl = acl_with(&[(grantee, Permission::Read)]);
@@ -402,7 +406,7 @@ mod tests {
 
     #[test]
     fn owner_can_read_and_write_acl_without_any_grant() {
-        let (alice, bob) = (user("alice"), user("bob"));
+        let (alice, bob) = (user_principal("alice"), user_principal("bob"));
         let is_allowed = |requester, action| {
             acl_with(&[])
                 .allow_reason(AclResource::Object, requester, action, false)
@@ -431,12 +435,15 @@ mod tests {
             (Grantee::User("b\"o\nb".into()), Permission::FullControl),
             (Grantee::Group(GranteeGroup::AllUsers), Permission::ReadAcp),
         ]);
-        let text = shared_acl.encode_grants().unwrap();
+        let grants_json = shared_acl.encode_grants().unwrap();
         assert!(
-            text.contains(r#"{"grantee":{"group":"AllUsers"},"permission":"READ_ACP"}"#),
-            "{text}"
+            grants_json.contains(r#"{"grantee":{"group":"AllUsers"},"permission":"READ_ACP"}"#),
+            "{grants_json}"
         );
-        assert_eq!(Acl::from_encoded_grants("alice", Some(&text)), shared_acl);
+        assert_eq!(
+            Acl::from_encoded_grants("alice", Some(&grants_json)),
+            shared_acl
+        );
         assert_eq!(Acl::from_encoded_grants("alice", Some("[{")), acl_with(&[]));
         assert!(acl_with(&[]).is_private() && !shared_acl.is_private());
     }

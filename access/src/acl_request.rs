@@ -552,12 +552,12 @@ mod tests {
             ownership: Ownership::BucketOwnerEnforced,
             ..PERMISSIVE_SETTINGS
         };
-        let owner_grant = parse_headers(&[("x-amz-grant-full-control", "id=alice")]).unwrap();
+        let owner_grant_acl = parse_headers(&[("x-amz-grant-full-control", "id=alice")]).unwrap();
         for requested_acl in [
             RequestedAcl::Unspecified,
             canned_acl("private"),
             canned_acl("bucket-owner-full-control"),
-            owner_grant,
+            owner_grant_acl,
         ] {
             assert_eq!(
                 owner_enforced_settings.resolve_new_object_acl(
@@ -574,11 +574,12 @@ mod tests {
                 "{requested_acl:?}"
             );
         }
-        let other_user_grant = parse_headers(&[("x-amz-grant-full-control", "id=bob")]).unwrap();
+        let other_user_grant_acl =
+            parse_headers(&[("x-amz-grant-full-control", "id=bob")]).unwrap();
         for requested_acl in [
             canned_acl("public-read"),
             canned_acl("bucket-owner-read"),
-            other_user_grant,
+            other_user_grant_acl,
         ] {
             assert_eq!(
                 owner_enforced_settings.resolve_new_object_acl(
@@ -598,17 +599,17 @@ mod tests {
             RequestedAcl::Unspecified.yields_default_acl(false)
                 && canned_acl("private").yields_default_acl(false)
         );
-        let owner_full_control = canned_acl("bucket-owner-full-control");
+        let owner_full_control_acl = canned_acl("bucket-owner-full-control");
         assert_eq!(
             [true, false]
-                .map(|is_bucket_owner| owner_full_control.yields_default_acl(is_bucket_owner)),
+                .map(|is_bucket_owner| owner_full_control_acl.yields_default_acl(is_bucket_owner)),
             [true, false]
         );
         assert!(!canned_acl("public-read").yields_default_acl(true));
         for requested_acl in [
             RequestedAcl::Unspecified,
             canned_acl("private"),
-            owner_full_control,
+            owner_full_control_acl,
             canned_acl("bucket-owner-read"),
         ] {
             assert_eq!(
@@ -624,7 +625,7 @@ mod tests {
             ownership: Ownership::BucketOwnerPreferred,
             ..PERMISSIVE_SETTINGS
         };
-        let object_owner =
+        let resolve_object_owner =
             |settings: BucketAclSettings, requested_acl: &RequestedAcl, writer_id| {
                 settings
                     .resolve_new_object_acl(requested_acl, writer_id, "alice")
@@ -633,11 +634,11 @@ mod tests {
             };
         let full_control_acl = canned_acl("bucket-owner-full-control");
         assert_eq!(
-            object_owner(owner_preferred_settings, &full_control_acl, Some("bob")),
+            resolve_object_owner(owner_preferred_settings, &full_control_acl, Some("bob")),
             "alice"
         );
         assert_eq!(
-            object_owner(
+            resolve_object_owner(
                 owner_preferred_settings,
                 &RequestedAcl::Unspecified,
                 Some("bob")
@@ -645,11 +646,11 @@ mod tests {
             "bob"
         );
         assert_eq!(
-            object_owner(PERMISSIVE_SETTINGS, &full_control_acl, Some("bob")),
+            resolve_object_owner(PERMISSIVE_SETTINGS, &full_control_acl, Some("bob")),
             "bob"
         );
         assert_eq!(
-            object_owner(PERMISSIVE_SETTINGS, &RequestedAcl::Unspecified, None),
+            resolve_object_owner(PERMISSIVE_SETTINGS, &RequestedAcl::Unspecified, None),
             "alice"
         );
         for name in [

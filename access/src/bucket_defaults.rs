@@ -61,16 +61,16 @@ mod tests {
             defaults.public_access_block
                 && defaults.object_ownership == Ownership::BucketOwnerEnforced
         );
-        for text in [
+        for document_text in [
             None,
             Some("{}"),
             Some("[1]"),
             Some(r#"{"object_ownership":"Anybody"}"#),
         ] {
             assert_eq!(
-                BucketDefaults::from_document(text.map(str::to_owned).as_ref()),
+                BucketDefaults::from_document(document_text.map(str::to_owned).as_ref()),
                 defaults,
-                "{text:?}"
+                "{document_text:?}"
             );
         }
     }

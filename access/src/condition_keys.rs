@@ -327,12 +327,12 @@ pub fn applies_to_action(key: &str, action: &str) -> bool {
 /// Returns the given actions, followed by the additional actions that `DEPENDENT_ACTIONS` lists for
 /// them.
 pub fn with_dependent_actions(
-    actions: &'static [&'static str],
+    main_actions: &'static [&'static str],
 ) -> impl Iterator<Item = &'static str> {
     let dependencies = DEPENDENT_ACTIONS
         .iter()
-        .filter(move |(main_action, _)| actions.contains(main_action));
-    actions
+        .filter(move |(main_action, _)| main_actions.contains(main_action));
+    main_actions
         .iter()
         .chain(dependencies.flat_map(|(_, dependent_actions)| *dependent_actions))
         .copied()

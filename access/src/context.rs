@@ -36,7 +36,7 @@ impl ConditionContext {
     }
 
     /// Like `get`, for a key that is already in lower case.
-    pub(crate) fn get_lowercase(&self, key: &str) -> Option<&[String]> {
+    pub(crate) fn get_by_lowercase_key(&self, key: &str) -> Option<&[String]> {
         self.0
             .iter()
             .find(|(stored_key, _)| stored_key == key)

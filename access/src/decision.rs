@@ -369,10 +369,10 @@ impl ApplicablePolicies<'_> {
     ///
     /// Call this only for a statement whose principal is the requester itself or `*`.
     fn resource_allow_is_final(&self, prepared_request: &PreparedRequest<'_>) -> bool {
-        let kind = prepared_request.request.principal.kind;
+        let principal_kind = prepared_request.request.principal.kind;
         self.session_policies.is_empty()
             || matches!(
-                kind,
+                principal_kind,
                 PrincipalKind::AssumedRole | PrincipalKind::FederatedUser
             )
     }
@@ -412,7 +412,7 @@ mod tests {
     use super::*;
     use crate::{ACCOUNT_ID, ConditionContext, Policy, Principal};
 
-    fn user(name: &str) -> Principal {
+    fn user_principal(name: &str) -> Principal {
         Principal {
             kind: PrincipalKind::User,
             arn: format!("arn:aws:iam::{ACCOUNT_ID}:user/{name}"),
@@ -424,21 +424,32 @@ mod tests {
         }
     }
 
-    fn named_policy(name: &str, policy: Result<Policy, crate::PolicyError>) -> Arc<NamedPolicy> {
+    fn named_policy(
+        name: &str,
+        parse_result: Result<Policy, crate::PolicyError>,
+    ) -> Arc<NamedPolicy> {
         Arc::new(NamedPolicy {
             name: name.to_owned(),
-            policy: policy.unwrap(),
+            policy: parse_result.unwrap(),
         })
     }
 
     fn identity_policy(statement_json: &str) -> Arc<NamedPolicy> {
-        let text = format!(r#"{{"Version": "2012-10-17", "Statement": [{statement_json}]}}"#);
-        named_policy("policy P of the user alice", Policy::parse_identity(&text))
+        let policy_json =
+            format!(r#"{{"Version": "2012-10-17", "Statement": [{statement_json}]}}"#);
+        named_policy(
+            "policy P of the user alice",
+            Policy::parse_identity(&policy_json),
+        )
     }
 
     fn bucket_policy(statement_json: &str) -> Arc<NamedPolicy> {
-        let text = format!(r#"{{"Version": "2012-10-17", "Statement": [{statement_json}]}}"#);
-        named_policy("the bucket policy", Policy::parse_bucket(&text, "data"))
+        let policy_json =
+            format!(r#"{{"Version": "2012-10-17", "Statement": [{statement_json}]}}"#);
+        named_policy(
+            "the bucket policy",
+            Policy::parse_bucket(&policy_json, "data"),
+        )
     }
 
     fn decide_get_object(policies: &ApplicablePolicies<'_>, principal: &Principal) -> Decision {
@@ -464,7 +475,7 @@ mod tests {
                 identity_policies: &identity_policies,
                 ..ApplicablePolicies::default()
             },
-            &user("alice"),
+            &user_principal("alice"),
         );
         assert_eq!(
             decision.to_string(),
@@ -479,16 +490,16 @@ mod tests {
             ..ApplicablePolicies::default()
         };
         assert_eq!(
-            decide_get_object(&policies, &user("alice")).to_string(),
+            decide_get_object(&policies, &user_principal("alice")).to_string(),
             "denied: statement 1 of the bucket policy"
         );
         let root = Principal {
             kind: PrincipalKind::Root,
-            ..user("root")
+            ..user_principal("root")
         };
         assert!(decide_get_object(&policies, &root).is_allowed);
         assert_eq!(
-            decide_get_object(&ApplicablePolicies::default(), &user("alice")).to_string(),
+            decide_get_object(&ApplicablePolicies::default(), &user_principal("alice")).to_string(),
             "denied: no policy allows the request"
         );
     }

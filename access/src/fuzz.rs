@@ -17,23 +17,23 @@ pub fn policy(bytes: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(bytes) else {
         return false;
     };
-    let identity_policy = Policy::parse_identity(text);
-    let resource_policy = Policy::parse_resource(text);
+    let identity_parse_result = Policy::parse_identity(text);
+    let resource_parse_result = Policy::parse_resource(text);
     assert!(
-        identity_policy.is_err() || resource_policy.is_err(),
+        identity_parse_result.is_err() || resource_parse_result.is_err(),
         "a policy cannot be both an identity and a resource policy"
     );
-    let bucket_policy = Policy::parse_bucket(text, "data");
+    let bucket_parse_result = Policy::parse_bucket(text, "data");
     assert!(
-        bucket_policy.is_err() || bucket_policy == resource_policy,
+        bucket_parse_result.is_err() || bucket_parse_result == resource_parse_result,
         "the extra checks on bucket policies must not change the parsed policy"
     );
-    let is_valid_policy = identity_policy.is_ok() || resource_policy.is_ok();
+    let is_valid_policy = identity_parse_result.is_ok() || resource_parse_result.is_ok();
     for principal in [anonymous_principal(), user_principal()] {
         for action in ["s3:GetObject", "sts:AssumeRole"] {
             check_decision_invariants(
-                identity_policy.as_ref().ok(),
-                resource_policy.as_ref().ok(),
+                identity_parse_result.as_ref().ok(),
+                resource_parse_result.as_ref().ok(),
                 &principal,
                 action,
             );

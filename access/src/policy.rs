@@ -91,8 +91,8 @@ impl Policy {
             return Err(PolicyError(message.to_owned()));
         };
         let (mut supports_variables, mut statement_element) = (false, None);
-        for (name, value) in elements {
-            match (name.as_str(), value) {
+        for (element_name, value) in elements {
+            match (element_name.as_str(), value) {
                 ("Version", Json::String(version)) if version == "2012-10-17" => {
                     supports_variables = true;
                 }
@@ -137,7 +137,7 @@ impl Policy {
             if statement.sid.is_some()
                 && parsed_statements
                     .iter()
-                    .any(|other| other.sid == statement.sid)
+                    .any(|earlier_statement| earlier_statement.sid == statement.sid)
             {
                 return Err(add_location(ParseError::new(
                     "Statement IDs (SID) in a single policy must be unique.",

@@ -48,7 +48,10 @@ impl<'a> Request<'a> {
     /// cannot be spoofed.
     pub fn condition_values(&self, key: &str) -> Option<ConditionValues<'a>> {
         let Some(global_key_name) = key.strip_prefix("aws:") else {
-            return self.context.get_lowercase(key).map(ConditionValues::Many);
+            return self
+                .context
+                .get_by_lowercase_key(key)
+                .map(ConditionValues::Many);
         };
         let principal = self.principal;
         let is_service = principal.kind == PrincipalKind::Service;
@@ -85,7 +88,12 @@ impl<'a> Request<'a> {
                 PrincipalKind::AssumedRole => "AssumedRole",
                 PrincipalKind::WebIdentity | PrincipalKind::FederatedUser => "FederatedUser",
             }),
-            _ => return self.context.get_lowercase(key).map(ConditionValues::Many),
+            _ => {
+                return self
+                    .context
+                    .get_by_lowercase_key(key)
+                    .map(ConditionValues::Many);
+            }
         };
         value.map(ConditionValues::One)
     }

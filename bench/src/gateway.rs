@@ -85,7 +85,7 @@ pub(super) struct BenchGateway {
 }
 
 impl BenchGateway {
-    pub(super) fn resolve(arguments: &GatewayArguments) -> Result<Self> {
+    pub(super) fn select(arguments: &GatewayArguments) -> Result<Self> {
         let mut gateway = match &arguments.data {
             Some(dir) => Self::from_local_cluster(dir, arguments)?,
             None => Self::from_arguments(arguments)?,

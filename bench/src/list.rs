@@ -52,7 +52,11 @@ pub async fn run(arguments: ListArguments) -> Result<()> {
         );
     }
     table::print(
-        &["keys", "listing with delimiter '/': ms", "one page of 1,000 keys: ms"],
+        &[
+            "keys",
+            "listing with delimiter '/': ms",
+            "one page of 1,000 keys: ms",
+        ],
         &rows,
     );
     Ok(())

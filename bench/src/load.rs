@@ -62,7 +62,7 @@ impl From<Duration> for RunLength {
 pub(super) trait LoadClient: Send + 'static {
     /// Writes the object's content into the buffer that the next PUT sends. This step is not timed.
     /// The default does nothing, for clients that generate the content during the PUT.
-    fn prepare(&mut self, _content: Pattern) -> impl Future<Output = Result<()>> + Send {
+    fn prepare_put_buffer(&mut self, _content: Pattern) -> impl Future<Output = Result<()>> + Send {
         std::future::ready(Ok(()))
     }
     fn put(&mut self, key: &str, content: Pattern) -> impl Future<Output = Result<()>> + Send;
@@ -164,7 +164,7 @@ impl ObjectSet {
         let object_number = self.next_object_number(operation);
         let (key, content) = key_and_content(object_number);
         if operation == Operation::Put {
-            client.prepare(content).await?;
+            client.prepare_put_buffer(content).await?;
         }
         let start_time = Instant::now();
         match operation {
@@ -259,7 +259,7 @@ pub(super) async fn run<W: LoadClient>(
     server_processes: &MeasuredProcesses,
 ) -> Result<(LoadMeasurement, Vec<W>)> {
     let run_length = run_length.into();
-    let run_workers = async {
+    let all_workers = async {
         let mut measurement = LoadMeasurement::empty()?;
         let mut idle_clients = Vec::with_capacity(clients.len());
         let (start_time, request_count) = (Instant::now(), Arc::new(AtomicU64::new(0)));
@@ -285,7 +285,7 @@ pub(super) async fn run<W: LoadClient>(
         anyhow::Ok((measurement, idle_clients))
     };
     let ((mut measurement, idle_clients), cost) =
-        OperationCost::measure(server_processes, run_workers).await?;
+        OperationCost::measure(server_processes, all_workers).await?;
     measurement.elapsed_seconds = cost.elapsed_seconds;
     measurement.client_cpu_seconds = cost.client_cpu_seconds;
     measurement.server_cpu_by_role = cost.server_cpu_seconds_by_role;

@@ -115,7 +115,7 @@ async fn compare_and_print(
     let (mut rows, object_count) = (Vec::new(), (arguments.rounds * arguments.objects) as f64);
     for (size_index, size) in arguments.sizes.iter().enumerate() {
         let mut totals = [TotalTimes::default(), TotalTimes::default()];
-        let used_bytes_before = fetch_used_bytes(&bench_clusters).await?;
+        let used_bytes_before = wait_and_fetch_usage(&bench_clusters).await?;
         for round_index in 0..arguments.rounds {
             for (bench_cluster, totals) in bench_clusters.iter().zip(&mut totals) {
                 let objects = (0..arguments.objects).map(|object_number| {
@@ -129,7 +129,7 @@ async fn compare_and_print(
                     .await?;
             }
         }
-        let used_bytes_after = fetch_used_bytes(&bench_clusters).await?;
+        let used_bytes_after = wait_and_fetch_usage(&bench_clusters).await?;
         let full_stripe_put_cpu_seconds = totals[0].put_cpu_seconds;
         for (cluster_index, (bench_cluster, totals)) in
             bench_clusters.iter().zip(&totals).enumerate()
@@ -138,7 +138,7 @@ async fn compare_and_print(
                 used_bytes_after[cluster_index].saturating_sub(used_bytes_before[cluster_index]);
             rows.push(vec![
                 size.to_string(),
-                bench_cluster.fetch_stripe_shapes(size.0).await?,
+                bench_cluster.describe_stripe_shapes(size.0).await?,
                 format!("{:.2}", totals.put_seconds * 1e3 / object_count),
                 format!("{:.0}", totals.put_cpu_seconds * 1e6 / object_count),
                 format!(
@@ -165,7 +165,7 @@ async fn compare_and_print(
     Ok(())
 }
 
-async fn fetch_used_bytes(bench_clusters: &[BenchCluster<'_>]) -> Result<Vec<u64>> {
+async fn wait_and_fetch_usage(bench_clusters: &[BenchCluster<'_>]) -> Result<Vec<u64>> {
     sleep(USAGE_REPORT_DELAY.scaled()).await;
     let mut used_bytes = Vec::new();
     for bench_cluster in bench_clusters {
@@ -206,8 +206,8 @@ impl<'a> BenchCluster<'a> {
         totals: &mut TotalTimes,
     ) -> Result<()> {
         let puts = async {
-            for (key, body) in objects {
-                self.client.put(key, *body).await?;
+            for (key, content) in objects {
+                self.client.put(key, *content).await?;
             }
             Ok(())
         };
@@ -215,8 +215,8 @@ impl<'a> BenchCluster<'a> {
         totals.put_seconds += cost.elapsed_seconds;
         totals.put_cpu_seconds += cost.total_server_cpu_seconds();
         let gets = async {
-            for (key, body) in objects {
-                self.client.get_compare(key, body).await?;
+            for (key, content) in objects {
+                self.client.get_compare(key, content).await?;
             }
             Ok(())
         };
@@ -227,7 +227,7 @@ impl<'a> BenchCluster<'a> {
 
     /// Finds the stripes that hold exactly `object_bytes` of data, and returns their distinct
     /// shapes. A shape is the number of data and parity shards, such as `10+4`.
-    async fn fetch_stripe_shapes(&self, object_bytes: u64) -> Result<String> {
+    async fn describe_stripe_shapes(&self, object_bytes: u64) -> Result<String> {
         let stripes = fetch_all_stripes(self.cluster.metadata()).await?;
         let matching_stripes = stripes
             .iter()

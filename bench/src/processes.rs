@@ -101,7 +101,7 @@ impl MeasuredProcesses {
     }
 
     /// Returns each role's peak resident memory in MiB, as the maximum over that role's processes.
-    pub fn peak_rss_mib(&self) -> BTreeMap<String, u64> {
+    pub fn peak_rss_mib_by_role(&self) -> BTreeMap<String, u64> {
         let mut peaks = BTreeMap::new();
         for (role, pid) in &self.0 {
             let peak = peaks.entry(role.clone()).or_insert(0);
@@ -139,7 +139,7 @@ pub(super) fn context_switch_count(pid: u32) -> u64 {
         .flatten();
     let statuses =
         thread_dirs.filter_map(|thread| std::fs::read_to_string(thread.path().join("status")).ok());
-    let parse_switch_count = |status: String| -> u64 {
+    let sum_switch_counts = |status: String| -> u64 {
         let counter_lines = status
             .lines()
             .filter_map(|line| line.split_once("ctxt_switches:"));
@@ -147,7 +147,7 @@ pub(super) fn context_switch_count(pid: u32) -> u64 {
             .filter_map(|(_, count)| count.trim().parse::<u64>().ok())
             .sum()
     };
-    statuses.map(parse_switch_count).sum()
+    statuses.map(sum_switch_counts).sum()
 }
 
 pub(super) fn peak_rss_kib(pid: u32) -> Option<u64> {

@@ -37,7 +37,7 @@ use tenfour_types::{NodeId, Scaled};
 use tokio::time::{Instant, sleep};
 
 /// Id and process name of the node that loses its disk.
-const FAILED_NODE: (NodeId, &str) = (NodeId(5), "node-05");
+const FAILED_NODE_ID_AND_NAME: (NodeId, &str) = (NodeId(5), "node-05");
 /// Requests in flight while objects are stored.
 const PUT_CONCURRENCY: u64 = 4;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -111,7 +111,7 @@ async fn measure_repair(
     store_objects(arguments, cluster).await?;
     // Start the measurement from a fully redundant cluster.
     wait_for_repair(cluster, 0).await?;
-    let config_path = cluster.layout.config_file(FAILED_NODE.1);
+    let config_path = cluster.layout.config_file(FAILED_NODE_ID_AND_NAME.1);
     let mut node_config: NodeFile = config::read_toml_file(&config_path)?;
     node_config.repair_bandwidth = arguments.repair_bandwidth;
     config::write_private_toml(&config_path, &node_config)?;
@@ -137,18 +137,18 @@ async fn measure_repair(
     // The node that lost its disk has restarted, so its new pid has no initial reading. All CPU
     // time of the new process counts towards the repair.
     let cpu_deltas = final_cpu_seconds.iter().map(|(pid, seconds)| {
-        let previous_seconds = initial_cpu_seconds
+        let initial_seconds = initial_cpu_seconds
             .iter()
             .find(|(other_pid, _)| other_pid == pid)
             .map_or(0.0, |(_, seconds)| *seconds);
-        seconds - previous_seconds
+        seconds - initial_seconds
     });
     let cpu_seconds = cpu_deltas.sum();
     sleep(FINAL_REPORT_DELAY.scaled()).await;
     let status = fetch_cluster_status(cluster.metadata()).await?;
     let mut repair_totals = status
         .repair
-        .get(&FAILED_NODE.0)
+        .get(&FAILED_NODE_ID_AND_NAME.0)
         .copied()
         .context("the node that lost its disk has not reported any repair progress")?;
     // Include the helpers' reads in the total.
@@ -206,7 +206,7 @@ async fn store_objects(arguments: &RepairArguments, cluster: &LocalCluster) -> R
 /// is zero if the repair was already complete by then.
 async fn wait_for_repair(cluster: &LocalCluster, old_epoch: u64) -> Result<Duration> {
     let deadline = Instant::now() + REPAIR_TIMEOUT.scaled();
-    let mut degraded_since = None;
+    let mut newer_map_seen_at = None;
     loop {
         // Polling must be cheap, because its CPU time is included in the measurement. `refresh_map`
         // transfers the map only when it has changed.
@@ -217,10 +217,10 @@ async fn wait_for_repair(cluster: &LocalCluster, old_epoch: u64) -> Result<Durat
             && !is_degraded
             && count_misplaced_shards(cluster.metadata(), &disk_ids).await? == 0
         {
-            return Ok(degraded_since.map_or(Duration::ZERO, |start: Instant| start.elapsed()));
+            return Ok(newer_map_seen_at.map_or(Duration::ZERO, |start: Instant| start.elapsed()));
         }
         if map.epoch.0 > old_epoch {
-            degraded_since.get_or_insert_with(Instant::now);
+            newer_map_seen_at.get_or_insert_with(Instant::now);
         }
         if Instant::now() > deadline {
             bail!(
@@ -237,7 +237,7 @@ async fn bytes_read_by_helpers(cluster: &LocalCluster) -> Result<u64> {
     let status = fetch_cluster_status(cluster.metadata()).await?;
     let failed_node_bytes = status
         .repair
-        .get(&FAILED_NODE.0)
+        .get(&FAILED_NODE_ID_AND_NAME.0)
         .map_or(0, |repair| repair.bytes_read);
     Ok(tenfour_report::repair::total_progress(&status)
         .bytes_read

@@ -70,12 +70,12 @@ pub struct S3Arguments {
     json: Option<PathBuf>,
 }
 
-struct PhaseResult {
+struct MeasurementResult {
     operation: Operation,
-    size: ByteSize,
+    object_size: ByteSize,
     concurrency: usize,
     measurement: LoadMeasurement,
-    stages: Vec<StageUsage>,
+    stage_usage: Vec<StageUsage>,
     /// Whether this measurement is the first read of each object. Only `--set` makes such a pass.
     is_cold: bool,
     /// Increase of the gateways' counters.
@@ -97,12 +97,12 @@ pub async fn run(arguments: S3Arguments) -> Result<()> {
     };
     let client = arguments.endpoint.create_bucket_and_client().await?;
     let duration = Duration::from_secs(arguments.seconds.max(1));
-    let mut phase_results = Vec::new();
+    let mut results = Vec::new();
     for size in &arguments.sizes {
         for concurrency in &arguments.concurrency {
             let concurrency = (*concurrency).max(1);
             let objects = ObjectSet::new(format!("bench/{size}x{concurrency}"), *size);
-            let (objects, phases) = match arguments.set {
+            let (objects, planned_measurements) = match arguments.set {
                 None => (
                     objects,
                     vec![
@@ -119,7 +119,7 @@ pub async fn run(arguments: S3Arguments) -> Result<()> {
                     ],
                 ),
             };
-            for (operation, run_length) in phases {
+            for (operation, run_length) in planned_measurements {
                 let is_cold =
                     operation == Operation::Get && matches!(run_length, RunLength::OnePass);
                 if let Some(dir) = arguments.evict.as_deref().filter(|_| is_cold) {
@@ -131,16 +131,16 @@ pub async fn run(arguments: S3Arguments) -> Result<()> {
                     })?;
                 }
                 let counters_before = read_counters(&arguments).await?;
-                let mut context_switches = read_context_switches(&processes);
+                let mut context_switches_by_role = read_context_switches(&processes);
                 let clients = vec![client.clone(); concurrency];
                 let (mut measurement, clients) =
                     run_load(operation, &objects, clients, run_length, &processes).await?;
                 for (role, switches_after) in read_context_switches(&processes) {
-                    let switches = context_switches.entry(role).or_default();
+                    let switches = context_switches_by_role.entry(role).or_default();
                     *switches = switches_after.saturating_sub(*switches);
                 }
                 let counters_after = read_counters(&arguments).await?;
-                let stages = counters::stage_usage(&counters_before, &counters_after);
+                let stage_usage = counters::stage_usage(&counters_before, &counters_after);
                 let mut counter_increases = Counters::new();
                 counters::add_counter_increases(
                     &mut counter_increases,
@@ -161,33 +161,33 @@ pub async fn run(arguments: S3Arguments) -> Result<()> {
                     measurement.successful_operation_count(),
                     measurement.elapsed_seconds
                 );
-                phase_results.push(PhaseResult {
+                results.push(MeasurementResult {
                     operation,
-                    size: *size,
+                    object_size: *size,
                     concurrency,
                     measurement,
-                    stages,
+                    stage_usage,
                     is_cold,
                     counter_increases,
-                    context_switches,
+                    context_switches: context_switches_by_role,
                 });
             }
         }
     }
-    print_results(&phase_results, &processes);
+    print_results(&results, &processes);
     if let Some(path) = &arguments.json {
-        let rows: Vec<Value> = phase_results.iter().map(to_json).collect();
-        let json_report = json!({ "endpoint": arguments.endpoint.endpoint, "rows": rows, "peak_mib": processes.peak_rss_mib() });
+        let rows: Vec<Value> = results.iter().map(to_json).collect();
+        let json_report = json!({ "endpoint": arguments.endpoint.endpoint, "rows": rows, "peak_mib": processes.peak_rss_mib_by_role() });
         std::fs::write(path, serde_json::to_vec_pretty(&json_report)?)
             .with_context(|| format!("failed to write {}", path.display()))?;
     }
-    let failure_count: u64 = phase_results
+    let failure_count: u64 = results
         .iter()
-        .map(|phase| phase.measurement.failure_count)
+        .map(|result| result.measurement.failure_count)
         .sum();
-    match phase_results
+    match results
         .iter()
-        .find_map(|phase| phase.measurement.first_failure.as_deref())
+        .find_map(|result| result.measurement.first_failure.as_deref())
     {
         Some(failure) => bail!("{failure_count} requests failed; first error: {failure}"),
         None => Ok(()),
@@ -240,13 +240,13 @@ async fn read_counters(arguments: &S3Arguments) -> Result<Counters> {
     }
 }
 
-impl PhaseResult {
+impl MeasurementResult {
     fn label(&self) -> String {
         let suffix = if self.is_cold { " cold" } else { "" };
         format!("{}{suffix}", self.operation.name())
     }
     /// Sums the increases of the gateway counters whose names end in one of `suffixes`.
-    fn sum_counters(&self, suffixes: &[&str]) -> u64 {
+    fn sum_counter_increases(&self, suffixes: &[&str]) -> u64 {
         let matching_counters = self
             .counter_increases
             .iter()
@@ -257,24 +257,27 @@ impl PhaseResult {
         total as f64 / self.measurement.successful_operation_count().max(1) as f64
     }
     fn node_requests_per_operation(&self) -> f64 {
-        self.per_operation(self.sum_counters(&["_fetched_shards", "_stored_shards"]))
+        self.per_operation(self.sum_counter_increases(&["_fetched_shards", "_stored_shards"]))
     }
     fn metadata_requests_per_operation(&self) -> f64 {
-        let request_count = self.sum_counters(&["lookup_times", "commit_times"]);
-        self.per_operation(request_count.saturating_sub(self.sum_counters(&["shared_lookups"])))
+        let request_count = self.sum_counter_increases(&["lookup_times", "commit_times"]);
+        self.per_operation(
+            request_count.saturating_sub(self.sum_counter_increases(&["shared_lookups"])),
+        )
     }
     fn cache_hit_percent(&self) -> f64 {
-        self.sum_counters(&["cache_hit_bytes"]) as f64 * 100.0 / self.transferred_bytes().max(1.0)
+        self.sum_counter_increases(&["cache_hit_bytes"]) as f64 * 100.0
+            / self.transferred_bytes().max(1.0)
     }
     fn transferred_bytes(&self) -> f64 {
-        self.measurement.successful_operation_count() as f64 * self.size.0 as f64
+        self.measurement.successful_operation_count() as f64 * self.object_size.0 as f64
     }
     fn quantile_ms(&self, quantile: f64) -> f64 {
         self.measurement.quantile_us(quantile) / 1e3
     }
 }
 
-fn print_results(phases: &[PhaseResult], processes: &MeasuredProcesses) {
+fn print_results(results: &[MeasurementResult], processes: &MeasuredProcesses) {
     let has_processes = !processes.is_empty();
     let mut header = vec![
         "operation",
@@ -295,23 +298,23 @@ fn print_results(phases: &[PhaseResult], processes: &MeasuredProcesses) {
             "context switches/op",
         ]);
     }
-    let format_row = |phase: &PhaseResult| {
+    let format_row = |result: &MeasurementResult| {
         let LoadMeasurement {
             elapsed_seconds,
             failure_count,
             server_cpu_by_role: cpu_seconds_by_role,
             ..
-        } = &phase.measurement;
-        let operation_count = phase.measurement.successful_operation_count().max(1) as f64;
+        } = &result.measurement;
+        let operation_count = result.measurement.successful_operation_count().max(1) as f64;
         let mut row = vec![
-            phase.label(),
-            phase.size.to_string(),
-            phase.concurrency.to_string(),
-            format!("{:.0}", phase.measurement.operations_per_second()),
-            format!("{:.1}", phase.transferred_bytes() / 1e6 / elapsed_seconds),
-            format!("{:.2}", phase.quantile_ms(0.5)),
-            format!("{:.2}", phase.quantile_ms(0.99)),
-            format!("{:.2}", phase.quantile_ms(0.999)),
+            result.label(),
+            result.object_size.to_string(),
+            result.concurrency.to_string(),
+            format!("{:.0}", result.measurement.operations_per_second()),
+            format!("{:.1}", result.transferred_bytes() / 1e6 / elapsed_seconds),
+            format!("{:.2}", result.quantile_ms(0.5)),
+            format!("{:.2}", result.quantile_ms(0.99)),
+            format!("{:.2}", result.quantile_ms(0.999)),
             failure_count.to_string(),
         ];
         if has_processes {
@@ -320,26 +323,26 @@ fn print_results(phases: &[PhaseResult], processes: &MeasuredProcesses) {
                 .map(|(role, seconds)| format!("{role} {:.2}", seconds * 1e3 / operation_count));
             row.push(format!(
                 "{:.2}",
-                phase.measurement.total_server_cpu_seconds()
-                    / (phase.transferred_bytes().max(1.0) / f64::from(1 << 30))
+                result.measurement.total_server_cpu_seconds()
+                    / (result.transferred_bytes().max(1.0) / f64::from(1 << 30))
             ));
             row.push(format!(
                 "{:.3}",
-                phase.measurement.total_server_cpu_seconds() * 1e3 / operation_count
+                result.measurement.total_server_cpu_seconds() * 1e3 / operation_count
             ));
             row.push(role_cells.collect::<Vec<_>>().join(", "));
-            let switch_cells = phase
+            let switch_cells = result
                 .context_switches
                 .iter()
-                .map(|(role, switches)| format!("{role} {:.1}", phase.per_operation(*switches)));
+                .map(|(role, switches)| format!("{role} {:.1}", result.per_operation(*switches)));
             row.push(switch_cells.collect::<Vec<_>>().join(", "));
         }
         row
     };
-    table::print(&header, &phases.iter().map(format_row).collect::<Vec<_>>());
-    print_stages(phases);
+    table::print(&header, &results.iter().map(format_row).collect::<Vec<_>>());
+    print_stages(results);
     if has_processes {
-        let peak_mib_by_role = processes.peak_rss_mib();
+        let peak_mib_by_role = processes.peak_rss_mib_by_role();
         println!(
             "\n  peak memory per process, MiB: {}",
             peak_mib_by_role
@@ -353,10 +356,10 @@ fn print_results(phases: &[PhaseResult], processes: &MeasuredProcesses) {
 
 /// Prints the CPU and wall-clock time of each stage of the gateways' data path, with one row for
 /// each PUT or GET measurement.
-fn print_stages(phases: &[PhaseResult]) {
-    let stage_names: Vec<&str> = phases
+fn print_stages(results: &[MeasurementResult]) {
+    let stage_names: Vec<&str> = results
         .iter()
-        .flat_map(|phase| phase.stages.iter().map(|stage| stage.name))
+        .flat_map(|result| result.stage_usage.iter().map(|stage| stage.name))
         .collect();
     let mut distinct_stage_names: Vec<&str> = Vec::new();
     stage_names.into_iter().for_each(|name| {
@@ -370,10 +373,10 @@ fn print_stages(phases: &[PhaseResult]) {
     println!(
         "\n  gateway CPU seconds per GiB by stage (in parentheses: mean wall-clock ms per run of the stage):"
     );
-    let format_row = |phase: &PhaseResult| {
-        let transferred_gib = phase.transferred_bytes().max(1.0) / f64::from(1 << 30);
+    let format_row = |result: &MeasurementResult| {
+        let transferred_gib = result.transferred_bytes().max(1.0) / f64::from(1 << 30);
         let format_cell = |name: &&str| {
-            let stage = phase.stages.iter().find(|stage| stage.name == *name);
+            let stage = result.stage_usage.iter().find(|stage| stage.name == *name);
             stage.map_or("-".to_owned(), |stage| {
                 let mean_wall_ms = stage.wall_seconds * 1e3 / stage.run_count as f64;
                 format!(
@@ -383,15 +386,15 @@ fn print_stages(phases: &[PhaseResult]) {
             })
         };
         let mut row = vec![
-            phase.label(),
-            phase.size.to_string(),
-            phase.concurrency.to_string(),
+            result.label(),
+            result.object_size.to_string(),
+            result.concurrency.to_string(),
         ];
         row.extend(distinct_stage_names.iter().map(format_cell));
         row.extend([
-            format!("{:.1}", phase.node_requests_per_operation()),
-            format!("{:.2}", phase.metadata_requests_per_operation()),
-            format!("{:.0}", phase.cache_hit_percent()),
+            format!("{:.1}", result.node_requests_per_operation()),
+            format!("{:.2}", result.metadata_requests_per_operation()),
+            format!("{:.0}", result.cache_hit_percent()),
         ]);
         row
     };
@@ -400,44 +403,44 @@ fn print_stages(phases: &[PhaseResult]) {
         .chain(distinct_stage_names.iter().copied())
         .chain(["to nodes", "to metadata", "cached %"])
         .collect();
-    table::print(&header, &phases.iter().map(format_row).collect::<Vec<_>>());
+    table::print(&header, &results.iter().map(format_row).collect::<Vec<_>>());
     println!(
         "\n  'to nodes', 'to metadata': gateway requests per operation. cached: bytes served from the gateway's cache, without reading from a node; use \
          `tenfour up --cache 0` to measure the nodes."
     );
 }
 
-fn to_json(phase: &PhaseResult) -> Value {
+fn to_json(result: &MeasurementResult) -> Value {
     let LoadMeasurement {
         elapsed_seconds,
         failure_count,
         server_cpu_by_role: cpu_seconds_by_role,
         ..
-    } = &phase.measurement;
-    let operation_count = phase.measurement.successful_operation_count();
+    } = &result.measurement;
+    let operation_count = result.measurement.successful_operation_count();
     json!({
-        "operation": phase.operation.name(),
-        "object_bytes": phase.size.0,
-        "concurrency": phase.concurrency,
+        "operation": result.operation.name(),
+        "object_bytes": result.object_size.0,
+        "concurrency": result.concurrency,
         "seconds": elapsed_seconds,
         "operations": operation_count,
         "failures": failure_count,
-        "operations_per_second": phase.measurement.operations_per_second(),
-        "mb_per_s": phase.transferred_bytes() / 1e6 / elapsed_seconds,
-        "p50_ms": phase.quantile_ms(0.5),
-        "p99_ms": phase.quantile_ms(0.99),
-        "p999_ms": phase.quantile_ms(0.999),
-        "cpu_seconds_per_gib": phase.measurement.total_server_cpu_seconds() / (phase.transferred_bytes().max(1.0) / f64::from(1 << 30)),
-        "cpu_ms_per_operation": phase.measurement.total_server_cpu_seconds() * 1e3 / operation_count.max(1) as f64,
+        "operations_per_second": result.measurement.operations_per_second(),
+        "mb_per_s": result.transferred_bytes() / 1e6 / elapsed_seconds,
+        "p50_ms": result.quantile_ms(0.5),
+        "p99_ms": result.quantile_ms(0.99),
+        "p999_ms": result.quantile_ms(0.999),
+        "cpu_seconds_per_gib": result.measurement.total_server_cpu_seconds() / (result.transferred_bytes().max(1.0) / f64::from(1 << 30)),
+        "cpu_ms_per_operation": result.measurement.total_server_cpu_seconds() * 1e3 / operation_count.max(1) as f64,
         "cpu_seconds_by_role": cpu_seconds_by_role,
-        "client_cpu_seconds": phase.measurement.client_cpu_seconds,
-        "context_switches_by_role": phase.context_switches,
-        "cold": phase.is_cold,
-        "node_requests_per_operation": phase.node_requests_per_operation(),
-        "metadata_requests_per_operation": phase.metadata_requests_per_operation(),
-        "cached_percent": phase.cache_hit_percent(),
-        "cache_hits": phase.sum_counters(&["cache_hits"]),
-        "stages": phase.stages.iter().map(|stage| json!({
+        "client_cpu_seconds": result.measurement.client_cpu_seconds,
+        "context_switches_by_role": result.context_switches,
+        "cold": result.is_cold,
+        "node_requests_per_operation": result.node_requests_per_operation(),
+        "metadata_requests_per_operation": result.metadata_requests_per_operation(),
+        "cached_percent": result.cache_hit_percent(),
+        "cache_hits": result.sum_counter_increases(&["cache_hits"]),
+        "stages": result.stage_usage.iter().map(|stage| json!({
             "name": stage.name, "times": stage.run_count, "cpu_seconds": stage.busy_seconds, "seconds": stage.wall_seconds,
         })).collect::<Vec<_>>(),
     })

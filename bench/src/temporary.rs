@@ -29,7 +29,7 @@ pub(super) fn create_temp_dir(parent_dir: Option<&Path>) -> Result<TempDir> {
 /// metadata backups disabled.
 pub(super) fn cluster_options(
     fabric: &FabricArguments,
-    etag_mode: &str,
+    etag_algorithm: &str,
 ) -> Result<LocalClusterOptions> {
     Ok(LocalClusterOptions {
         s3_address: *find_free_loopback_addresses(1, &[])?
@@ -44,17 +44,17 @@ pub(super) fn cluster_options(
         region: None,
         domain: None,
         fabric: fabric.clone(),
-        etag_algorithm: etag_mode.to_owned(),
+        etag_algorithm: etag_algorithm.to_owned(),
         codec: "auto".to_owned(),
         credentials: None,
         segment_size: ByteSize::from_mib(64),
         cache_size: ByteSize::default(),
         metadata_backup_every: Period::default(),
         lifecycle_day: defaults::lifecycle_day(),
-        encrypt: false,
+        encrypt_by_default: false,
         sse_c_without_tls: false,
         sigv2_mode: defaults::sigv2(),
-        event_destinations: Vec::new(),
+        event_targets: Vec::new(),
         audit_log_path: None,
         master_key_file: None,
         kms: Vec::new(),

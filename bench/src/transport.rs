@@ -98,14 +98,14 @@ pub(super) enum Worker {
 
 pub(super) struct MultipartUpload {
     key: String,
-    id: String,
+    upload_id: String,
     /// ETags of the uploaded parts, in order.
-    etags: Vec<String>,
+    part_etags: Vec<String>,
 }
 
 impl MultipartUpload {
     fn next_part_number(&self) -> u32 {
-        u32::try_from(self.etags.len())
+        u32::try_from(self.part_etags.len())
             .unwrap_or(u32::MAX)
             .saturating_add(1)
     }
@@ -126,7 +126,7 @@ impl Worker {
     }
 
     pub(super) async fn create_upload(&mut self, key: &str) -> Result<MultipartUpload> {
-        let id = match self {
+        let upload_id = match self {
             Self::Http(http) => http.bucket_client.create_upload(key).await?,
             Self::Native(native) => {
                 native
@@ -137,26 +137,34 @@ impl Worker {
         };
         Ok(MultipartUpload {
             key: key.to_owned(),
-            id,
-            etags: Vec::new(),
+            upload_id,
+            part_etags: Vec::new(),
         })
     }
 
     /// Uploads the worker's buffer, which `prepare` has filled, as the next part.
     pub(super) async fn put_part(&mut self, upload: &mut MultipartUpload) -> Result<()> {
-        let part = Some((upload.id.as_str(), upload.next_part_number()));
+        let part = Some((upload.upload_id.as_str(), upload.next_part_number()));
         let etag = match self {
             Self::Http(http) => http.put(&upload.key, part).await?,
             Self::Native(native) => native.put(&upload.key, part).await?,
         };
-        upload.etags.push(etag);
+        upload.part_etags.push(etag);
         Ok(())
     }
 
     pub(super) async fn complete_upload(&mut self, upload: &MultipartUpload) -> Result<()> {
-        let MultipartUpload { key, id, etags } = upload;
+        let MultipartUpload {
+            key,
+            upload_id,
+            part_etags,
+        } = upload;
         match self {
-            Self::Http(http) => http.bucket_client.complete_upload(key, id, etags).await?,
+            Self::Http(http) => {
+                http.bucket_client
+                    .complete_upload(key, upload_id, part_etags)
+                    .await?;
+            }
             Self::Native(native) => {
                 let to_named_part = |(part_number, etag): (u32, &String)| {
                     Some(NamedPart {
@@ -165,12 +173,13 @@ impl Worker {
                         checksum: None,
                     })
                 };
-                let parts: Option<Vec<NamedPart>> = (1..).zip(etags).map(to_named_part).collect();
+                let parts: Option<Vec<NamedPart>> =
+                    (1..).zip(part_etags).map(to_named_part).collect();
                 let parts = parts.context("the ETag returned for an uploaded part is invalid")?;
                 let options = CompleteOptions::default();
                 native
                     .client
-                    .complete_upload(&native.bucket, key, id, &parts, &options)
+                    .complete_upload(&native.bucket, key, upload_id, &parts, &options)
                     .await?;
             }
         }
@@ -179,7 +188,7 @@ impl Worker {
 }
 
 impl LoadClient for Worker {
-    async fn prepare(&mut self, content: Pattern) -> Result<()> {
+    async fn prepare_put_buffer(&mut self, content: Pattern) -> Result<()> {
         match self {
             Self::Http(http) => content.copy_to(http.resize_buffer(content.len())?),
             Self::Native(native) => content.copy_to(native.ensure_buffer(content.len()).await?),
@@ -314,10 +323,10 @@ impl NativeWorker {
         Ok(())
     }
 
-    /// Returns the worker's buffer, after replacing it if its length is not exactly `bytes`.
-    async fn ensure_buffer(&mut self, bytes: u64) -> Result<&mut Buffer> {
-        let bytes = usize::try_from(bytes)?;
-        let buffer = self.take_or_allocate_buffer(bytes, bytes).await?;
+    /// Returns the worker's buffer, after replacing it if its length is not exactly `len`.
+    async fn ensure_buffer(&mut self, len: u64) -> Result<&mut Buffer> {
+        let len = usize::try_from(len)?;
+        let buffer = self.take_or_allocate_buffer(len, len).await?;
         Ok(self.buffer.insert(buffer))
     }
 

@@ -40,9 +40,9 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// many keys are enough to reach every group.
 const PROBE_KEY_COUNT: u32 = 12;
 /// Duration of each read latency measurement.
-const READ_DURATION: Duration = Duration::from_secs(12);
+const LATENCY_MEASUREMENT_DURATION: Duration = Duration::from_secs(12);
 /// Time for the failure detector to mark a silent node as down.
-const DETECTION_TIME: Duration = Duration::from_secs(6);
+const FAILURE_DETECTION_TIME: Duration = Duration::from_secs(6);
 /// Timeout of each wait for the cluster to recover. It is longer than every limit that is checked,
 /// so that a recovery that exceeds its limit is still measured.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
@@ -203,7 +203,7 @@ async fn store_objects(clients: &[S3], object_count: u64) -> Result<u64> {
 
 /// Measures the p99 GET latency over the smallest eighth of the objects.
 async fn measure_get_p99_ms(clients: &[S3], object_count: u64) -> Result<f64> {
-    let deadline = Instant::now() + READ_DURATION;
+    let deadline = Instant::now() + LATENCY_MEASUREMENT_DURATION;
     let mut reader_tasks = JoinSet::new();
     for (seed, client) in (0..).zip(clients.iter().cycle().take(4).cloned()) {
         reader_tasks.spawn(async move {
@@ -225,10 +225,10 @@ async fn measure_get_p99_ms(clients: &[S3], object_count: u64) -> Result<f64> {
         reader_tasks.join_all().await.into_iter().collect();
     let mut latencies = latencies_by_reader?.concat();
     latencies.sort_unstable();
-    let p99 = latencies
+    let p99_latency = latencies
         .get(latencies.len() * 99 / 100)
         .context("no GET completed during the latency measurement")?;
-    Ok(p99.as_secs_f64() * 1000.0)
+    Ok(p99_latency.as_secs_f64() * 1000.0)
 }
 
 async fn measure_get_p99_with_dead_node(
@@ -238,7 +238,7 @@ async fn measure_get_p99_with_dead_node(
 ) -> Result<f64> {
     cluster.block_restart("node-03")?;
     kill_matching_processes(cluster, |process_name| process_name == "node-03")?;
-    sleep(DETECTION_TIME).await;
+    sleep(FAILURE_DETECTION_TIME).await;
     let p99_result = measure_get_p99_ms(clients, object_count).await;
     cluster.allow_restart("node-03")?;
     faults::wait_for_processes(cluster, cluster.process_names.len(), WAIT_TIMEOUT).await?;

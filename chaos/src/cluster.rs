@@ -64,11 +64,14 @@ pub struct ClusterOptions {
 impl ClusterOptions {
     /// Returns the names of all processes.
     pub fn process_names(&self) -> Vec<String> {
-        let replica_names = (1..=META_REPLICA_COUNT).map(|number| format!("meta-{number}"));
-        let node_names = (1..=self.node_count).map(|number| format!("node-{number:02}"));
+        let replica_names =
+            (1..=META_REPLICA_COUNT).map(|replica_number| format!("meta-{replica_number}"));
+        let node_names = (1..=self.node_count).map(|node_number| format!("node-{node_number:02}"));
         replica_names
             .chain(node_names)
-            .chain((1..=self.gateway_count).map(|number| format!("gateway-{number}")))
+            .chain(
+                (1..=self.gateway_count).map(|gateway_number| format!("gateway-{gateway_number}")),
+            )
             .collect()
     }
 }
@@ -133,8 +136,8 @@ impl Cluster {
                 "--gateways",
                 &options.gateway_count.to_string(),
             ]);
-        if let Some(day) = options.lifecycle_day_length {
-            command.args(["--lifecycle-day", &format!("{}s", day.as_secs())]);
+        if let Some(day_length) = options.lifecycle_day_length {
+            command.args(["--lifecycle-day", &format!("{}s", day_length.as_secs())]);
         }
         if options.should_encrypt_objects {
             command.arg("--encrypt");
@@ -169,11 +172,11 @@ impl Cluster {
                 "--fabric",
                 "tcp",
                 "--node-addresses",
-                &network.address_list_for_role("node"),
+                &network.comma_separated_addresses("node"),
             ]);
             command.args([
                 "--metadata-addresses",
-                &network.address_list_for_role("meta"),
+                &network.comma_separated_addresses("meta"),
             ]);
         }
         let mut supervisor_process = command
@@ -217,8 +220,8 @@ impl Cluster {
         let replace_wildcard_addresses = |endpoints: Vec<String>| match &network {
             Some(network) => (1..)
                 .zip(endpoints)
-                .filter_map(|(number, endpoint)| {
-                    let address = network.address(&format!("gateway-{number}"))?;
+                .filter_map(|(gateway_number, endpoint)| {
+                    let address = network.address(&format!("gateway-{gateway_number}"))?;
                     Some(endpoint.replace("0.0.0.0", &address.to_string()))
                 })
                 .collect(),
@@ -367,15 +370,15 @@ fn write_launcher(
     };
     let first_small_disk_node =
         options.node_count + 1 - SMALL_DISK_NODE_COUNT.min(options.node_count);
-    let small_disk_nodes: Vec<String> = (first_small_disk_node..=options.node_count)
-        .map(|number| format!("node-{number:02}"))
+    let small_disk_node_names: Vec<String> = (first_small_disk_node..=options.node_count)
+        .map(|node_number| format!("node-{node_number:02}"))
         .collect();
     let mount_script = if options.is_isolated {
         let disk_dir_arg = format!("'{}'/cluster/$name/target", dir.display());
         format!(
             "case $name in {})\n    mkdir -p {disk_dir_arg}\n    mountpoint -q {disk_dir_arg} || \
              mount -t tmpfs -o size={SMALL_DISK_BYTES} none {disk_dir_arg} ;;\nesac\n",
-            small_disk_nodes.join("|")
+            small_disk_node_names.join("|")
         )
     } else {
         String::new()

@@ -208,13 +208,17 @@ async fn run_clients(
     cluster: &Cluster,
     gateway_name: &str,
     (endpoint, client_count): (&str, usize),
-    seconds: u64,
+    duration_seconds: u64,
     case_totals: &mut CaseTotals,
 ) -> Result<()> {
-    let (mut children, mut pids, mut pipes) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut children, mut client_pids, mut pipes) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..client_count {
         let mut child = Command::new(std::env::current_exe()?)
-            .args(["direct-reads-client", endpoint, &seconds.to_string()])
+            .args([
+                "direct-reads-client",
+                endpoint,
+                &duration_seconds.to_string(),
+            ])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .kill_on_drop(true)
@@ -222,7 +226,7 @@ async fn run_clients(
         let pipe_pair = child.stdin.take().zip(child.stdout.take());
         let (stdin, stdout) = pipe_pair.context("failed to open a client's pipes")?;
         pipes.push((stdin, BufReader::new(stdout).lines()));
-        pids.extend(child.id());
+        client_pids.extend(child.id());
         children.push(child);
     }
     for (_, stdout_lines) in &mut pipes {
@@ -233,7 +237,7 @@ async fn run_clients(
     }
     case_totals
         .usage
-        .add_process_counters(-1.0, cluster, gateway_name, &pids)?;
+        .add_process_counters(-1.0, cluster, gateway_name, &client_pids)?;
     let started_at = Instant::now();
     for (stdin, _) in &mut pipes {
         stdin.write_all(b"\n").await?;
@@ -248,7 +252,7 @@ async fn run_clients(
     case_totals.elapsed_seconds += started_at.elapsed().as_secs_f64();
     case_totals
         .usage
-        .add_process_counters(1.0, cluster, gateway_name, &pids)?;
+        .add_process_counters(1.0, cluster, gateway_name, &client_pids)?;
     for child in &mut children {
         child.kill().await?;
     }
@@ -256,19 +260,24 @@ async fn run_clients(
 }
 
 fn print_measurements(transport: &str, totals_by_case: &[CaseTotals; 3]) {
-    let cpu_seconds_per_gib =
-        |case: &CaseTotals, cpu_seconds: f64| cpu_seconds * BYTES_PER_GIB / case.bytes_read;
-    let megabytes_per_second = |case: &CaseTotals| case.bytes_read / case.elapsed_seconds / 1e6;
-    let network_bytes_per_byte_read = |case: &CaseTotals| match transport {
-        "tcp" => format!("{:.4}", case.usage.gateway_network_bytes / case.bytes_read),
+    let cpu_seconds_per_gib = |case_totals: &CaseTotals, cpu_seconds: f64| {
+        cpu_seconds * BYTES_PER_GIB / case_totals.bytes_read
+    };
+    let megabytes_per_second =
+        |case_totals: &CaseTotals| case_totals.bytes_read / case_totals.elapsed_seconds / 1e6;
+    let network_bytes_per_byte_read = |case_totals: &CaseTotals| match transport {
+        "tcp" => format!(
+            "{:.4}",
+            case_totals.usage.gateway_network_bytes / case_totals.bytes_read
+        ),
         _ => "–".to_owned(),
     };
     println!(
         "| GET 64 MiB over `{transport}` | MB/s | gateway, CPU s/GiB | nodes | clients | all \
          processes | bytes on the gateway's link per byte read |\n|---|---:|---:|---:|---:|---:|---:|"
     );
-    for ((name, ..), case) in BENCHMARK_CASES.iter().zip(totals_by_case) {
-        let usage = case.usage;
+    for ((name, ..), case_totals) in BENCHMARK_CASES.iter().zip(totals_by_case) {
+        let usage = case_totals.usage;
         let [
             gateway_cpu_per_gib,
             node_cpu_per_gib,
@@ -280,17 +289,17 @@ fn print_measurements(transport: &str, totals_by_case: &[CaseTotals; 3]) {
             usage.client_cpu_seconds,
             usage.total_cpu_seconds,
         ]
-        .map(|cpu_seconds| cpu_seconds_per_gib(case, cpu_seconds));
+        .map(|cpu_seconds| cpu_seconds_per_gib(case_totals, cpu_seconds));
         println!(
             "| {name} | {:.0} | {gateway_cpu_per_gib:.3} | {node_cpu_per_gib:.3} | {client_cpu_per_gib:.3} | {total_cpu_per_gib:.3} | {} |",
-            megabytes_per_second(case),
-            network_bytes_per_byte_read(case)
+            megabytes_per_second(case_totals),
+            network_bytes_per_byte_read(case_totals)
         );
     }
-    let [proxied, direct, eight_clients] = totals_by_case;
+    let [proxied_totals, direct_totals, eight_client_totals] = totals_by_case;
     let direct_to_proxied_cpu = |select_cpu_seconds: fn(&ResourceUsage) -> f64| {
-        cpu_seconds_per_gib(direct, select_cpu_seconds(&direct.usage))
-            / cpu_seconds_per_gib(proxied, select_cpu_seconds(&proxied.usage))
+        cpu_seconds_per_gib(direct_totals, select_cpu_seconds(&direct_totals.usage))
+            / cpu_seconds_per_gib(proxied_totals, select_cpu_seconds(&proxied_totals.usage))
     };
     println!(
         "\ndirect, relative to reads through the gateway: gateway CPU {:.2} (aim: at most 0.2), CPU \
@@ -298,7 +307,7 @@ fn print_measurements(transport: &str, totals_by_case: &[CaseTotals; 3]) {
          at least 1)\n",
         direct_to_proxied_cpu(|usage| usage.gateway_cpu_seconds),
         direct_to_proxied_cpu(|usage| usage.total_cpu_seconds),
-        megabytes_per_second(eight_clients) / megabytes_per_second(direct)
+        megabytes_per_second(eight_client_totals) / megabytes_per_second(direct_totals)
     );
 }
 
@@ -306,7 +315,7 @@ fn print_measurements(transport: &str, totals_by_case: &[CaseTotals; 3]) {
 /// network port. Prints the read throughput to external clients, assuming that only the ports limit
 /// it. Also prints how many CPU cores that throughput needs, based on the measured CPU time per
 /// byte.
-fn print_extrapolation(transport: &str, [proxied, direct, _]: &[CaseTotals; 3]) {
+fn print_extrapolation(transport: &str, [proxied_totals, direct_totals, _]: &[CaseTotals; 3]) {
     println!(
         "| model: {MODEL_HOST_COUNT} hosts with 400G ports, CPU as over `{transport}` | GB/s | gateway, \
          cores per host | node | cores of all hosts |\n|---|---:|---:|---:|---:|"
@@ -314,14 +323,16 @@ fn print_extrapolation(transport: &str, [proxied, direct, _]: &[CaseTotals; 3]) 
     // In a proxied read, each byte is sent twice: from the node's port, and then from the
     // gateway's. The first hop uses no port if both are on the same host.
     let proxied_port_crossings = 2.0 - 1.0 / MODEL_HOST_COUNT;
-    for (name, case, port_crossings) in [
-        (BENCHMARK_CASES[0].0, proxied, proxied_port_crossings),
-        (BENCHMARK_CASES[1].0, direct, 1.0),
+    for (name, case_totals, port_crossings) in [
+        (BENCHMARK_CASES[0].0, proxied_totals, proxied_port_crossings),
+        (BENCHMARK_CASES[1].0, direct_totals, 1.0),
     ] {
         let host_bytes_per_second = MODEL_PORT_BYTES_PER_SECOND / port_crossings;
-        let [gateway_cores, node_cores] =
-            [case.usage.gateway_cpu_seconds, case.usage.node_cpu_seconds]
-                .map(|cpu_seconds| cpu_seconds / case.bytes_read * host_bytes_per_second);
+        let [gateway_cores, node_cores] = [
+            case_totals.usage.gateway_cpu_seconds,
+            case_totals.usage.node_cpu_seconds,
+        ]
+        .map(|cpu_seconds| cpu_seconds / case_totals.bytes_read * host_bytes_per_second);
         println!(
             "| {name} | {:.0} | {gateway_cores:.1} | {node_cores:.1} | {:.0} |",
             MODEL_HOST_COUNT * host_bytes_per_second / 1e9,
@@ -376,7 +387,7 @@ pub async fn run_client(arguments: ClientArguments) -> Result<usize> {
         buffer.context("the SDK did not return the caller's buffer after a read")
     };
     let (client, read_object) = (&client, &read_object);
-    let warm_ups = (0..GETS_IN_FLIGHT).map(|reader_index| async move {
+    let warm_up_futures = (0..GETS_IN_FLIGHT).map(|reader_index| async move {
         let mut buffer = read_object(reader_index, client.buffer(OBJECT_BYTES).await?).await?;
         ensure!(
             object_content(reader_index, OBJECT_BYTES).matches(0, &buffer),
@@ -387,7 +398,7 @@ pub async fn run_client(arguments: ClientArguments) -> Result<usize> {
         }
         Ok(buffer)
     });
-    let buffers = try_join_all(warm_ups).await?;
+    let buffers = try_join_all(warm_up_futures).await?;
     let wait_for_line = || tokio::task::spawn_blocking(|| std::io::stdin().lines().next());
     println!("ready");
     wait_for_line().await?;

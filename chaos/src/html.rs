@@ -1,7 +1,7 @@
 //! Renders a chaos test run as a self-contained HTML page. The page shows a timeline of faults,
 //! latencies and errors, followed by the text report.
 
-use crate::load::history::Record;
+use crate::load::history::OperationRecord;
 use crate::report::RunReport;
 use std::fmt::Write;
 
@@ -81,17 +81,17 @@ fn render_timeline(run_report: &RunReport) -> String {
         draw_operation(&mut svg, record, time_to_x(record.start_us));
     }
     for (lane_index, victim_name) in victim_names.iter().enumerate() {
-        let y = lanes_top + lane_index as f64 * FAULT_LANE_HEIGHT;
+        let lane_top = lanes_top + lane_index as f64 * FAULT_LANE_HEIGHT;
         let _ = write!(
             svg,
             "<text x=\"4\" y=\"{:.1}\">{}</text>",
-            y + 10.0,
+            lane_top + 10.0,
             escape_html(victim_name)
         );
         let _ = write!(
             svg,
             "<path d=\"M{LEFT_MARGIN} {0:.1}H{PAGE_WIDTH}\" stroke=\"#eee\"/>",
-            y + FAULT_LANE_HEIGHT / 2.0
+            lane_top + FAULT_LANE_HEIGHT / 2.0
         );
         for fault in run_report
             .faults
@@ -112,12 +112,12 @@ fn render_timeline(run_report: &RunReport) -> String {
                 "flip-bits" | "wipe-node" | "wipe-meta" => format!(
                     "<circle cx=\"{left:.1}\" cy=\"{:.1}\" r=\"4\" fill=\"none\" \
                      stroke=\"#b00020\">",
-                    y + FAULT_LANE_HEIGHT / 2.0
+                    lane_top + FAULT_LANE_HEIGHT / 2.0
                 ),
                 kind_name => format!(
                     "<rect x=\"{left:.1}\" y=\"{:.1}\" width=\"{width:.1}\" height=\"10\" \
                      fill=\"{}\">",
-                    y + 2.0,
+                    lane_top + 2.0,
                     match kind_name.split('-').next() {
                         Some("pause") => "#c9b458",
                         Some("cut") => "#4a7fb5",
@@ -168,18 +168,19 @@ fn draw_axes(svg: &mut String, end_us: u64, time_to_x: &impl Fn(u64) -> f64) {
         .into_iter()
         .find(|interval_s| end_us / 1_000_000 / interval_s <= 20)
         .unwrap_or(600);
-    for second in (0..=end_us / 1_000_000).step_by(usize::try_from(tick_interval_s).unwrap_or(600))
+    for tick_time_s in
+        (0..=end_us / 1_000_000).step_by(usize::try_from(tick_interval_s).unwrap_or(600))
     {
-        let x_pos = time_to_x(second * 1_000_000);
+        let x_pos = time_to_x(tick_time_s * 1_000_000);
         let _ = write!(
             svg,
-            "<text x=\"{x_pos:.1}\" y=\"{:.1}\">{second} s</text>",
+            "<text x=\"{x_pos:.1}\" y=\"{:.1}\">{tick_time_s} s</text>",
             PLOT_TOP + PLOT_HEIGHT + 16.0
         );
     }
 }
 
-fn draw_operation(svg: &mut String, record: &Record, x: f64) {
+fn draw_operation(svg: &mut String, record: &OperationRecord, x: f64) {
     let y_pos = latency_to_y(record.end_us.saturating_sub(record.start_us));
     let category = match record.outcome.kind_name() {
         "ok" | "refused" if record.action.is_write() => "write",

@@ -84,10 +84,10 @@ fn main() -> ExitCode {
 /// subcommand needs private namespaces and they could not be created.
 async fn run_subcommand(command: Command, namespace_error: Option<anyhow::Error>) -> Result<usize> {
     match command {
-        Command::Run(arguments) => run::run(arguments, namespace_error).await,
+        Command::Run(arguments) => run::run_chaos_test(arguments, namespace_error).await,
         Command::Bounds(arguments) => bounds::check_recovery_limits(arguments).await,
         Command::Hosts(arguments) => hosts::run_host_loss_test(arguments, namespace_error).await,
-        Command::Split(arguments) => split::run(arguments).await,
+        Command::Split(arguments) => split::run_split_test(arguments).await,
         Command::DirectReads(arguments) => {
             direct_reads::run_direct_reads_benchmark(arguments, namespace_error).await
         }

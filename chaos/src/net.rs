@@ -57,7 +57,7 @@ pub fn enter_namespaces() -> Result<()> {
 }
 
 pub struct TestNetwork {
-    addresses_by_process: Vec<(String, Ipv4Addr)>,
+    process_addresses: Vec<(String, Ipv4Addr)>,
 }
 
 /// A network partition, which lasts until this value is passed to `end_partition`.
@@ -77,7 +77,7 @@ impl TestNetwork {
         let address_for = |process_index: usize| {
             Ipv4Addr::from_bits(ROUTER_ADDRESS.to_bits() + 9 + process_index as u32)
         };
-        let addresses_by_process: Vec<(String, Ipv4Addr)> = process_names
+        let process_addresses: Vec<(String, Ipv4Addr)> = process_names
             .iter()
             .enumerate()
             .map(|(process_index, name)| (name.clone(), address_for(process_index)))
@@ -87,7 +87,7 @@ impl TestNetwork {
              mountpoint -q /run/netns || mount -t tmpfs tenfour-chaos /run/netns\n\
              echo 1 > /proc/sys/net/ipv4/ip_forward\necho 1 > /proc/sys/net/ipv4/ip_nonlocal_bind\n"
         );
-        for (name, address) in &addresses_by_process {
+        for (name, address) in &process_addresses {
             let _ = write!(
                 setup_script,
                 "ip netns del {name} 2>/dev/null || true\nip link del {name} 2>/dev/null || \
@@ -100,14 +100,12 @@ impl TestNetwork {
         }
         run_command("sh", &[], &setup_script)
             .context("failed to set up the network namespaces of the cluster's processes")?;
-        Ok(Self {
-            addresses_by_process,
-        })
+        Ok(Self { process_addresses })
     }
 
     /// Returns the address of a process.
     pub fn address(&self, process_name: &str) -> Option<Ipv4Addr> {
-        self.addresses_by_process
+        self.process_addresses
             .iter()
             .find(|(candidate_name, _)| candidate_name == process_name)
             .map(|(_, address)| *address)
@@ -115,9 +113,9 @@ impl TestNetwork {
 
     /// Returns the addresses of all processes whose name starts with `role`, such as "node" or
     /// "meta". The addresses are in order and separated by commas.
-    pub fn address_list_for_role(&self, role: &str) -> String {
+    pub fn comma_separated_addresses(&self, role: &str) -> String {
         let role_entries = self
-            .addresses_by_process
+            .process_addresses
             .iter()
             .filter(|(name, _)| name.starts_with(role));
         role_entries

@@ -4,7 +4,7 @@ use crate::checks::Violation;
 use crate::checks::disks::DiskReport;
 use crate::checks::health::HealthSample;
 use crate::faults::InjectedFault;
-use crate::load::history::Record;
+use crate::load::history::OperationRecord;
 use crate::resources::ProcessUsage;
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -15,7 +15,7 @@ pub struct RunReport {
     pub seed: u64,
     /// How long the workload ran.
     pub load_duration: Duration,
-    pub history: Vec<Record>,
+    pub history: Vec<OperationRecord>,
     pub faults: Vec<InjectedFault>,
     /// Time from the last fault until all processes were running and every key was readable.
     pub recovery_time: Option<Duration>,
@@ -32,7 +32,7 @@ pub struct RunReport {
     /// Resource usage of each process at the end of the run.
     pub final_usage_by_process: BTreeMap<String, ProcessUsage>,
     /// Number of unauthorized requests that were correctly rejected.
-    pub rejected_request_count: usize,
+    pub rejected_unauthorized_request_count: usize,
     /// Number of uploads that clients aborted partway through the body.
     pub aborted_upload_count: usize,
     /// Number of Raft terms in which a leader was elected, summed over all metadata groups.
@@ -178,7 +178,7 @@ impl RunReport {
             .map(|usage| usage.memory_kib >> 10)
             .max()
             .unwrap_or(0);
-        let max_descriptor_count = self
+        let max_fd_count = self
             .final_usage_by_process
             .values()
             .map(|usage| usage.descriptors)
@@ -194,13 +194,13 @@ impl RunReport {
             "\nlongest gap between successful operations: {:.0} ms; recovery time after the last fault: {}; final \
              reads: {}\ntime from the last fault until all stripes were repaired: {}\n{}\nunauthorized requests \
              rejected: {}; uploads aborted: {}; leaders elected: {}\nlargest process memory at the end: \
-             {max_memory_mib} MiB; most file descriptors at the end: {max_descriptor_count}\n\nviolations: {}",
+             {max_memory_mib} MiB; most file descriptors at the end: {max_fd_count}\n\nviolations: {}",
             self.longest_outage_ms(),
             format_duration(self.recovery_time),
             self.final_read_count,
             format_duration(self.repair_time),
             self.disk_report,
-            self.rejected_request_count,
+            self.rejected_unauthorized_request_count,
             self.aborted_upload_count,
             self.elected_term_count,
             self.violations.len()

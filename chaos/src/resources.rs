@@ -12,7 +12,7 @@ use tenfour_types::native::login::parse_date_to_epoch_days;
 
 /// Maximum growth of a process's file descriptor count during the run. Restarted processes are not
 /// checked.
-const DESCRIPTOR_GROWTH_MAX: u64 = 200;
+const FD_COUNT_GROWTH_MAX: u64 = 200;
 /// Maximum resident memory of a process: twice the size of its buffer pools.
 const MEMORY_KIB_MAX: u64 = 1 << 20;
 
@@ -49,13 +49,13 @@ fn process_usage(pid: i32) -> Option<ProcessUsage> {
         })
     };
     let open_fds = std::fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten();
-    let descriptor_count = open_fds
+    let fd_count = open_fds
         .filter(|entry| !is_metadata_table_file(entry))
         .count() as u64;
     Some(ProcessUsage {
         pid,
         memory_kib,
-        descriptors: descriptor_count,
+        descriptors: fd_count,
     })
 }
 
@@ -94,7 +94,7 @@ pub fn check_usage(
         else {
             continue;
         };
-        if usage_at_end.descriptors > usage_at_start.descriptors + DESCRIPTOR_GROWTH_MAX {
+        if usage_at_end.descriptors > usage_at_start.descriptors + FD_COUNT_GROWTH_MAX {
             let text = format!(
                 "{name} may be leaking file descriptors: it has {} open, up from {}",
                 usage_at_end.descriptors, usage_at_start.descriptors
@@ -153,30 +153,31 @@ fn find_unexplained_exits(
             && faults_of_kind(&[FaultKind::StopGateway]).any(|fault| mentions_victim(line, fault));
         // A process exits when a wipe fault removes its data directory, and then restarts with
         // empty state. Such an exit is expected.
-        let exited_soon_after = |fault: &InjectedFault| {
+        let exited_soon_after_fault = |fault: &InjectedFault| {
             let elapsed_us = parse_log_timestamp(line)
                 .and_then(|logged_us| logged_us.checked_sub(run_start_unix_us + fault.at));
             elapsed_us.is_some_and(|elapsed_us| elapsed_us < WIPE_EXIT_TIMEOUT_US)
         };
         let mut wipe_faults = faults_of_kind(&[FaultKind::WipeNode, FaultKind::WipeMeta]);
         exited_at_failpoint
-            || wipe_faults.any(|fault| mentions_victim(line, fault) && exited_soon_after(fault))
+            || wipe_faults
+                .any(|fault| mentions_victim(line, fault) && exited_soon_after_fault(fault))
     };
     let (sigkill_exits, other_exits): (Vec<&String>, Vec<&String>) = exit_log_lines
         .iter()
         .partition(|line| line.contains("SIGKILL"));
-    let mut problems: Vec<String> = other_exits
+    let mut unexplained_exits: Vec<String> = other_exits
         .into_iter()
         .filter(|line| !is_explained(line))
         .cloned()
         .collect();
     if sigkill_exits.len() > injected_kill_count {
-        problems.push(format!(
+        unexplained_exits.push(format!(
             "{} processes died from SIGKILL, but the injected faults explain only {injected_kill_count}",
             sigkill_exits.len()
         ));
     }
-    problems
+    unexplained_exits
 }
 
 /// Parses a log line's leading timestamp (`2026-12-20T08:15:30.123456Z`) into µs since the Unix

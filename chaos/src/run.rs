@@ -26,7 +26,7 @@ use crate::faults::proxy::FaultInjectingProxy;
 use crate::faults::{inject_faults, is_mount_point, wait_for_processes};
 use crate::load::direct::DirectReader;
 use crate::load::endpoint::{BUCKET, Endpoint};
-use crate::load::history::{Record, save};
+use crate::load::history::{OperationRecord, save};
 use crate::load::permissions;
 use crate::load::sent::VersionRegistry;
 use crate::load::sharing;
@@ -194,7 +194,10 @@ fn build_binary(cargo_path: &OsStr, binary_path: &Path) -> Result<()> {
 ///
 /// `namespace_error` is set if private network and mount namespaces could not be created. Without
 /// them, the run cannot partition the network or fill disks.
-pub async fn run(arguments: RunArguments, namespace_error: Option<anyhow::Error>) -> Result<usize> {
+pub async fn run_chaos_test(
+    arguments: RunArguments,
+    namespace_error: Option<anyhow::Error>,
+) -> Result<usize> {
     let seed = arguments
         .seed
         .unwrap_or_else(|| rand::random_range(0..1_000_000));
@@ -282,7 +285,7 @@ async fn run_on_new_cluster(
         HistoryRecorder::default(),
         SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?,
     );
-    let workload_result = LocalSet::new()
+    let load_result = LocalSet::new()
         .run_until(run_load_and_faults(
             &cluster,
             arguments,
@@ -294,7 +297,7 @@ async fn run_on_new_cluster(
     // Save the history even if the run failed, so that it can still be checked.
     save(&run_dir.join("history.jsonl"), &recorder.records())?;
     let stop_result = cluster.stop().await;
-    let (mut report, stripe_table) = workload_result?;
+    let (mut report, stripe_table) = load_result?;
     if let Err(error) = stop_result {
         report
             .violations
@@ -307,9 +310,9 @@ async fn run_on_new_cluster(
         run_start_unix_us,
     ));
     if let Some(stripe_table) = stripe_table {
-        let (cluster_dir, no_orphans) = (run_dir.join("cluster"), arguments.no_orphans);
+        let (cluster_dir, forbid_orphans) = (run_dir.join("cluster"), arguments.no_orphans);
         let disk_check_task = tokio::task::spawn_blocking(move || {
-            disks::check(&cluster_dir, &stripe_table, no_orphans)
+            disks::check(&cluster_dir, &stripe_table, forbid_orphans)
         });
         let (disk_report, disk_violations) = disk_check_task.await?;
         report.violations.extend(disk_violations);
@@ -362,12 +365,12 @@ async fn run_load_and_faults(
     recorder: &HistoryRecorder,
 ) -> Result<(RunReport, Option<StripeTable>)> {
     let load_duration = Duration::from_secs_f64(arguments.minutes * 60.0);
-    let http_endpoint = cluster
+    let http_address = cluster
         .http_endpoints
         .first()
         .context("no gateway serves HTTP")?;
-    create_bucket(http_endpoint, BUCKET).await?;
-    VersionedBucketClient::create(http_endpoint).await?;
+    create_bucket(http_address, BUCKET).await?;
+    VersionedBucketClient::create(http_address).await?;
     let version_registry = VersionRegistry::default();
     let endpoints = open_endpoints(cluster, &version_registry).await?;
     let mut direct_readers = Vec::new();
@@ -607,7 +610,7 @@ async fn run_load_and_faults(
         health_samples,
         processes_stopped_in_tolerance_check,
         final_usage_by_process: final_usage,
-        rejected_request_count: intruder_report.rejected_request_count,
+        rejected_unauthorized_request_count: intruder_report.rejected_request_count,
         aborted_upload_count: intruder_report.aborted_upload_count,
         elected_term_count: election_monitor.term_count(),
         disk_report: DiskReport::default(),
@@ -645,7 +648,8 @@ fn time_to_last_failure(recorder: &HistoryRecorder, faults_ended_at: Instant) ->
     let faults_ended_us = recorder
         .now_us()
         .saturating_sub(u64::try_from(faults_ended_at.elapsed().as_micros()).unwrap_or(0));
-    let is_failure = |record: &Record| matches!(record.outcome.kind_name(), "failed" | "unknown");
+    let is_failure =
+        |record: &OperationRecord| matches!(record.outcome.kind_name(), "failed" | "unknown");
     let last_failure_us = recorder
         .records()
         .iter()

@@ -44,7 +44,7 @@ const SLOW_RECOVERY_TIME: Duration = Duration::from_secs(40);
 const REBUILD_TIME: Duration = Duration::from_secs(60);
 /// How long a process still counts as faulty after a timed fault has ended. A timed fault is one
 /// with a duration, such as a pause or a network partition.
-const LASTING_FAULT_RECOVERY_TIME: Duration = Duration::from_secs(3);
+const TIMED_FAULT_RECOVERY_TIME: Duration = Duration::from_secs(3);
 /// Maximum duration of a timed fault.
 const FAULT_DURATION_MS_MAX: u64 = 6000;
 /// Number of nodes killed by `KillMany`.
@@ -53,8 +53,7 @@ const KILL_MANY_NODE_COUNT_RANGE: std::ops::RangeInclusive<usize> = 5..=9;
 /// the run, and the earlier ones precede it at this interval.
 const OUTAGE_INTERVAL: Duration = Duration::from_secs(100);
 /// Fault-free time around an outage: (before, after).
-const QUIET_TIME_BEFORE_AND_AFTER_OUTAGE: (Duration, Duration) =
-    (Duration::from_secs(8), Duration::from_secs(25));
+const OUTAGE_QUIET_TIMES: (Duration, Duration) = (Duration::from_secs(8), Duration::from_secs(25));
 /// Number of nodes that get a small dedicated disk, which `FillDisk` can fill. The highest-numbered
 /// nodes are chosen. These disks exist only if the cluster runs in private Linux namespaces.
 pub const SMALL_DISK_NODE_COUNT: u32 = 2;
@@ -150,7 +149,7 @@ impl FaultKind {
         !self.causes_outage() && (self.victim_role() == "node" || self == Self::CutGateway)
     }
 
-    fn is_lasting(self) -> bool {
+    fn has_duration(self) -> bool {
         self.needs_namespaces()
             || matches!(
                 self,
@@ -202,7 +201,7 @@ pub fn plan_faults(
     let mut rng = StdRng::seed_from_u64(seed ^ 0xfa17);
     let (outage_kinds, tolerable_kinds): (Vec<FaultKind>, Vec<FaultKind>) =
         kinds.iter().partition(|kind| kind.causes_outage());
-    let outage_starts = if outage_kinds.is_empty() {
+    let outage_offsets = if outage_kinds.is_empty() {
         Vec::new()
     } else {
         outage_start_offsets(run_duration)
@@ -212,10 +211,10 @@ pub fn plan_faults(
         run_duration,
         &tolerable_kinds,
         process_counts,
-        &outage_starts,
+        &outage_offsets,
     );
     let first_outage_kind_index = rng.random_range(0..2);
-    for (outage_index, start_offset) in outage_starts.into_iter().enumerate() {
+    for (outage_index, start_offset) in outage_offsets.into_iter().enumerate() {
         let Some(&kind) =
             outage_kinds.get((outage_index + first_outage_kind_index) % outage_kinds.len().max(1))
         else {
@@ -250,12 +249,12 @@ pub fn plan_faults(
 /// and one every `OUTAGE_INTERVAL` before that.
 fn outage_start_offsets(run_duration: Duration) -> Vec<Duration> {
     let last_outage_start = run_duration
-        .checked_sub(QUIET_TIME_BEFORE_AND_AFTER_OUTAGE.1 / 2)
-        .filter(|start_offset| *start_offset > QUIET_TIME_BEFORE_AND_AFTER_OUTAGE.0);
+        .checked_sub(OUTAGE_QUIET_TIMES.1 / 2)
+        .filter(|start_offset| *start_offset > OUTAGE_QUIET_TIMES.0);
     let previous_outage_start = |start_offset: &Duration| {
         start_offset
             .checked_sub(OUTAGE_INTERVAL)
-            .filter(|start_offset| *start_offset > QUIET_TIME_BEFORE_AND_AFTER_OUTAGE.0)
+            .filter(|start_offset| *start_offset > OUTAGE_QUIET_TIMES.0)
     };
     std::iter::successors(last_outage_start, previous_outage_start).collect()
 }
@@ -265,7 +264,7 @@ fn plan_tolerable_faults(
     run_duration: Duration,
     kinds: &[FaultKind],
     process_counts: ProcessCounts,
-    outage_starts: &[Duration],
+    outage_offsets: &[Duration],
 ) -> Vec<PlannedFault> {
     let mut faults: Vec<PlannedFault> = Vec::new();
     let mut start_offset = Duration::from_secs(1);
@@ -300,7 +299,7 @@ fn plan_tolerable_faults(
                 ),
             };
             let duration = Duration::from_millis(rng.random_range(500..FAULT_DURATION_MS_MAX));
-            let duration = if kind.is_lasting() {
+            let duration = if kind.has_duration() {
                 duration
             } else {
                 Duration::ZERO
@@ -311,9 +310,9 @@ fn plan_tolerable_faults(
                 victim,
                 duration,
             };
-            let is_near_outage = outage_starts.iter().any(|outage_start| {
-                start_offset + QUIET_TIME_BEFORE_AND_AFTER_OUTAGE.0 > *outage_start
-                    && start_offset < *outage_start + QUIET_TIME_BEFORE_AND_AFTER_OUTAGE.1
+            let is_near_outage = outage_offsets.iter().any(|outage_start| {
+                start_offset + OUTAGE_QUIET_TIMES.0 > *outage_start
+                    && start_offset < *outage_start + OUTAGE_QUIET_TIMES.1
             });
             if !is_near_outage && is_tolerable(&faults, &fault, process_counts) {
                 faults.push(fault);
@@ -329,8 +328,8 @@ fn expected_recovery_offset(fault: &PlannedFault) -> Duration {
         FaultKind::FlipBits => Duration::MAX,
         FaultKind::StopGateway | FaultKind::WipeMeta => fault.start_offset + SLOW_RECOVERY_TIME,
         FaultKind::WipeNode => fault.start_offset + REBUILD_TIME,
-        kind if kind.is_lasting() => {
-            fault.start_offset + fault.duration + LASTING_FAULT_RECOVERY_TIME
+        kind if kind.has_duration() => {
+            fault.start_offset + fault.duration + TIMED_FAULT_RECOVERY_TIME
         }
         _ => fault.start_offset + RESTART_TIME,
     }
@@ -395,7 +394,7 @@ mod tests {
 
     #[test]
     fn plan_stays_within_fault_tolerance() {
-        let mut plan_counts_by_kind: BTreeMap<FaultKind, u32> = BTreeMap::new();
+        let mut plans_containing_kind: BTreeMap<FaultKind, u32> = BTreeMap::new();
         for seed in 0..200 {
             let faults = plan_faults(
                 seed,
@@ -433,12 +432,15 @@ mod tests {
             let kinds: BTreeSet<FaultKind> = faults.iter().map(|fault| fault.kind).collect();
             kinds
                 .into_iter()
-                .for_each(|kind| *plan_counts_by_kind.entry(kind).or_insert(0) += 1);
+                .for_each(|kind| *plans_containing_kind.entry(kind).or_insert(0) += 1);
         }
-        assert_eq!(plan_counts_by_kind.len(), FaultKind::value_variants().len());
+        assert_eq!(
+            plans_containing_kind.len(),
+            FaultKind::value_variants().len()
+        );
         assert!(
-            plan_counts_by_kind.values().all(|count| *count > 150),
-            "number of plans (out of 200) that contain each kind: {plan_counts_by_kind:?}"
+            plans_containing_kind.values().all(|count| *count > 150),
+            "number of plans (out of 200) that contain each kind: {plans_containing_kind:?}"
         );
     }
 
@@ -453,9 +455,8 @@ mod tests {
             );
             for outage in faults.iter().filter(|fault| fault.kind.causes_outage()) {
                 let is_near_outage = |other: &&PlannedFault| {
-                    other.start_offset + QUIET_TIME_BEFORE_AND_AFTER_OUTAGE.0 > outage.start_offset
-                        && other.start_offset
-                            < outage.start_offset + QUIET_TIME_BEFORE_AND_AFTER_OUTAGE.1
+                    other.start_offset + OUTAGE_QUIET_TIMES.0 > outage.start_offset
+                        && other.start_offset < outage.start_offset + OUTAGE_QUIET_TIMES.1
                 };
                 assert!(
                     faults

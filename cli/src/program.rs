@@ -159,8 +159,8 @@ fn run_command(command: Command, matches: &ArgMatches) -> Result<()> {
     let core_count = std::thread::available_parallelism().map_or(2, usize::from);
     match command {
         Command::Up(arguments) => process::run_on_new_runtime(1, up::run(*arguments)),
-        Command::Operation(command) => {
-            process::run_on_new_runtime(1, operation::run(command, matches))
+        Command::Operation(selected_operation) => {
+            process::run_on_new_runtime(1, operation::run(selected_operation, matches))
         }
         Command::Doctor(arguments) => {
             process::run_on_new_runtime(1, tenfour_doctor::run(arguments))

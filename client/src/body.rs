@@ -44,9 +44,9 @@ impl Pattern {
     /// Returns whether `data` equals the pattern at offset `position`.
     pub fn matches(&self, mut position: u64, mut data: &[u8]) -> bool {
         while !data.is_empty() {
-            let expected = self.chunk_at(position, data.len());
-            let (compared_data, rest) = data.split_at(expected.len());
-            if expected.is_empty() || compared_data != &expected[..] {
+            let expected_chunk = self.chunk_at(position, data.len());
+            let (compared_data, rest) = data.split_at(expected_chunk.len());
+            if expected_chunk.is_empty() || compared_data != &expected_chunk[..] {
                 return false;
             }
             position += compared_data.len() as u64;

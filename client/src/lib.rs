@@ -218,9 +218,9 @@ impl S3 {
     pub async fn enable_versioning(&self) -> Result<(), ClientError> {
         let mut request = UnsignedRequest::new(Method::PUT, bucket_path(&self.bucket)?);
         request.query = vec![to_query_parameter(("versioning", ""))];
-        let configuration = "<VersioningConfiguration xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\">\
+        let configuration_xml = "<VersioningConfiguration xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\">\
                       <Status>Enabled</Status></VersioningConfiguration>";
-        request.body = Bytes::from_static(configuration.as_bytes()).into();
+        request.body = Bytes::from_static(configuration_xml.as_bytes()).into();
         self.signed_client.send(request).await.map(drop)
     }
 
@@ -302,9 +302,9 @@ impl S3 {
             body: body.into(),
             ..UnsignedRequest::new(method, path)
         };
-        let (parts, body) = self.signed_client.send(request).await?.into_parts();
+        let (response_head, body) = self.signed_client.send(request).await?.into_parts();
         Ok(Answer {
-            headers: parts.headers,
+            headers: response_head.headers,
             body: read_body(body).await?.into(),
         })
     }
@@ -392,9 +392,9 @@ impl S3 {
         );
         let response = self.signed_client.send(request).await?;
         let body = read_body(response.into_body()).await?;
-        let text = std::str::from_utf8(&body)
+        let page_xml = std::str::from_utf8(&body)
             .map_err(|error| ClientError::Malformed(error.to_string()))?;
-        let page = xml::parse_object_page(text)?;
+        let page = xml::parse_object_page(page_xml)?;
         Ok(Listing {
             objects: page
                 .objects

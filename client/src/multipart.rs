@@ -56,13 +56,13 @@ impl S3 {
         ))
         .into();
         let response_body = read_body(self.signed_client.send(request).await?.into_body()).await?;
-        let text = String::from_utf8_lossy(&response_body);
+        let response_xml = String::from_utf8_lossy(&response_body);
         // CompleteMultipartUpload can fail with status 200. If completion is slow, the server sends
         // the status early, and reports any error in the body.
-        match text.contains("<Error>") {
+        match response_xml.contains("<Error>") {
             true => Err(ClientError::Status {
                 status: StatusCode::OK,
-                text: text.into_owned(),
+                text: response_xml.into_owned(),
             }),
             false => Ok(()),
         }

@@ -90,14 +90,14 @@ impl UnsignedRequest<'_> {
 
 impl SignedHttpClient {
     pub(crate) fn new(
-        endpoint_config: &SignedHttpConfig<'_>,
+        config: &SignedHttpConfig<'_>,
         connect_timeout: Duration,
         base_response_timeout: Duration,
     ) -> Result<Self, ClientError> {
         Self::build(
             &["http"],
             None,
-            endpoint_config,
+            config,
             connect_timeout,
             base_response_timeout,
         )
@@ -107,14 +107,14 @@ impl SignedHttpClient {
     /// `ca_bundle` or, if it is `None`, the system's trust store.
     pub(crate) fn with_tls(
         ca_bundle: Option<&Path>,
-        endpoint_config: &SignedHttpConfig<'_>,
+        config: &SignedHttpConfig<'_>,
         connect_timeout: Duration,
         base_response_timeout: Duration,
     ) -> Result<Self, ClientError> {
         Self::build(
             &["http", "https"],
             ca_bundle,
-            endpoint_config,
+            config,
             connect_timeout,
             base_response_timeout,
         )
@@ -123,12 +123,12 @@ impl SignedHttpClient {
     fn build(
         allowed_schemes: &[&str],
         ca_bundle: Option<&Path>,
-        endpoint_config: &SignedHttpConfig<'_>,
+        config: &SignedHttpConfig<'_>,
         connect_timeout: Duration,
         base_response_timeout: Duration,
     ) -> Result<Self, ClientError> {
-        let invalid_endpoint_error = || ClientError::Endpoint(endpoint_config.endpoint.to_owned());
-        let uri: http::Uri = endpoint_config
+        let invalid_endpoint_error = || ClientError::Endpoint(config.endpoint.to_owned());
+        let uri: http::Uri = config
             .endpoint
             .parse()
             .map_err(|_| invalid_endpoint_error())?;
@@ -150,10 +150,10 @@ impl SignedHttpClient {
             origin: format!("{scheme}://{host}"),
             host: host.to_owned(),
             path_prefix: uri.path().trim_end_matches('/').to_owned(),
-            region: endpoint_config.region.to_owned(),
-            access_key: endpoint_config.access_key.to_owned(),
-            secret_key: endpoint_config.secret_key.to_owned(),
-            session_token: endpoint_config.session_token.map(str::to_owned),
+            region: config.region.to_owned(),
+            access_key: config.access_key.to_owned(),
+            secret_key: config.secret_key.to_owned(),
+            session_token: config.session_token.map(str::to_owned),
             service_name: "s3",
             base_response_timeout,
             connection_pool: match scheme {

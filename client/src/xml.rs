@@ -71,14 +71,14 @@ pub(crate) fn parse_object_page(xml: &str) -> Result<ObjectPage, ClientError> {
             last_modified: element_text(entry_xml, "LastModified"),
         })
     };
-    let continuation_token =
+    let token_in_response =
         element_text(xml, "NextContinuationToken").filter(|token| !token.is_empty());
     let next_token = match element_text(xml, "IsTruncated").as_deref().map(str::trim) {
         Some("false" | "0") => None,
         Some(_) => {
-            Some(continuation_token.ok_or_else(|| missing_element_error("NextContinuationToken"))?)
+            Some(token_in_response.ok_or_else(|| missing_element_error("NextContinuationToken"))?)
         }
-        None => continuation_token,
+        None => token_in_response,
     };
     Ok(ObjectPage {
         objects: element_contents(xml, "Contents")

@@ -21,7 +21,7 @@ use tenfour_types::rdma_token::{self, control};
 
 fn arrival_fields(arrival: Arrival) {
     let Arrival {
-        value: arrival,
+        value: immediate_value,
         bytes,
     } = arrival;
 }

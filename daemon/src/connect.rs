@@ -1,7 +1,7 @@
 //! Determines which cluster a command or process should use, and connects to that cluster's
 //! metadata service.
 
-use crate::config::{self, ClusterSection, CommonConfig, Plan};
+use crate::config::{self, ClusterSection, CommonConfig, LocalClusterPlan};
 use crate::files::PathContext;
 use anyhow::{Context, Result, bail};
 use std::fmt;
@@ -131,7 +131,7 @@ pub fn read_local_cluster_section(data_dir: &Path) -> Result<ClusterSection> {
 /// replica addresses that `tenfour up` saved.
 pub(crate) fn cluster_section_from_plan(
     data_dir: &Path,
-    plan: &Plan,
+    plan: &LocalClusterPlan,
     timeout_scale: TimeScale,
 ) -> ClusterSection {
     ClusterSection {
@@ -165,7 +165,7 @@ pub async fn connect(section: &ClusterSection) -> Result<Metadata> {
 }
 
 async fn connect_with_scope(section: &ClusterSection, scope: ConfigScope) -> Result<Metadata> {
-    let config = MetadataClientOptions {
+    let client_options = MetadataClientOptions {
         cluster: section.cluster_id()?,
         cluster_key: section.read_cluster_key()?,
         replica_addresses: section.metadata.clone(),
@@ -173,7 +173,7 @@ async fn connect_with_scope(section: &ClusterSection, scope: ConfigScope) -> Res
     };
     let replica_addresses: Vec<String> = section.metadata.iter().map(ToString::to_string).collect();
     let replica_list = replica_addresses.join(", ");
-    Metadata::connect_with_scope(config, scope)
+    Metadata::connect_with_scope(client_options, scope)
         .await
         .map_err(|error| {
             let message = match &error {
@@ -212,7 +212,7 @@ pub async fn connect_with_scope_and_retry(
         POLL_INTERVAL,
         LogLimiter::default(),
     );
-    let quiet_until = Instant::now() + BOOTSTRAP_WARNING_DELAY;
+    let warn_after = Instant::now() + BOOTSTRAP_WARNING_DELAY;
     loop {
         let (error, is_transient) = match connect_with_scope(section, scope).await {
             Ok(metadata) if !metadata.config().key_slot_owners.is_empty() => return Ok(metadata),
@@ -229,8 +229,8 @@ pub async fn connect_with_scope_and_retry(
             return Err(error);
         }
         let message = format!("{error:#}");
-        let is_expected = error.is::<NotBootstrappedError>() && now < quiet_until;
-        if !is_expected
+        let is_normal_startup = error.is::<NotBootstrappedError>() && now < warn_after;
+        if !is_normal_startup
             && let Some(suppressed_count) = log_limiter.record_occurrence(&message, now.into_std())
         {
             tracing::warn!(suppressed = suppressed_count, "{message}");

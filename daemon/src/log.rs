@@ -112,7 +112,7 @@ pub fn apply_log_options(level: Option<&str>, format: Option<LogFormat>) -> Resu
 }
 
 /// Checks the syntax of a `log_level` option.
-pub fn validate_level(level: &str) -> Result<()> {
+pub fn validate_log_filter(level: &str) -> Result<()> {
     parse_filter("log_level", level).map(drop)
 }
 
@@ -369,11 +369,11 @@ fn parse_filter(option_name: &str, directives: &str) -> Result<Targets> {
 /// example, `tenfour_cli::process` yields `tenfour_daemon::process`.
 fn targets_in_split_crates(target: &str) -> impl Iterator<Item = String> {
     let (target_crate, module_path) = target.split_at(target.find("::").unwrap_or(target.len()));
-    let split_crates = SPLIT_CRATES
+    let new_crates = SPLIT_CRATES
         .iter()
         .filter(move |(original_crate, _)| *original_crate == target_crate)
-        .flat_map(|(_, split_crates)| *split_crates);
-    split_crates.map(move |crate_name| format!("{crate_name}{module_path}"))
+        .flat_map(|(_, new_crates)| *new_crates);
+    new_crates.map(move |crate_name| format!("{crate_name}{module_path}"))
 }
 
 #[cfg(test)]

@@ -323,7 +323,7 @@ mod tests {
             "/link/tenfour",
             "/data/ssd/meta",
         ];
-        let dirs_below_mount_parents = [
+        let dirs_that_look_unmounted = [
             "/mnt/disk-3",
             "/mnt/disk-3/tenfour",
             "/mnt/disks/4/tenfour",
@@ -332,7 +332,7 @@ mod tests {
         ];
         for dir in dirs_on_missing_declared_mounts
             .into_iter()
-            .chain(dirs_below_mount_parents)
+            .chain(dirs_that_look_unmounted)
         {
             assert!(!is_accepted(dir), "{dir}");
         }

@@ -38,7 +38,7 @@ impl WidthSummary {
 }
 
 /// Verifies all stripes.
-pub async fn verify_all(gateway: &Gateway) -> Result<WidthSummary> {
+pub async fn verify_all_stripes(gateway: &Gateway) -> Result<WidthSummary> {
     let mut summary = WidthSummary::default();
     for group_id in gateway.metadata().index_groups() {
         let mut last_stripe_id = None;
@@ -50,7 +50,7 @@ pub async fn verify_all(gateway: &Gateway) -> Result<WidthSummary> {
             fetch_stripe_page(gateway.metadata(), group_id, page_query(last_stripe_id)).await?
         {
             last_stripe_id = rows.last().map(|row| row.id);
-            verify_rows(gateway, &rows, &mut summary).await?;
+            verify_into_summary(gateway, &rows, &mut summary).await?;
         }
     }
     Ok(summary)
@@ -60,11 +60,11 @@ pub async fn verify_all(gateway: &Gateway) -> Result<WidthSummary> {
 /// their rows were read are not counted.
 pub async fn verify_stripes(gateway: &Gateway, rows: &[StripeRow]) -> Result<WidthSummary> {
     let mut summary = WidthSummary::default();
-    verify_rows(gateway, rows, &mut summary).await?;
+    verify_into_summary(gateway, rows, &mut summary).await?;
     Ok(summary)
 }
 
-async fn verify_rows(
+async fn verify_into_summary(
     gateway: &Gateway,
     rows: &[StripeRow],
     summary: &mut WidthSummary,
@@ -97,14 +97,14 @@ async fn verify_rows(
 /// Returns how many of the stripe's shards are on nodes that are up. A recheck cannot find more
 /// intact shards than that.
 fn count_reachable_shards(map: &ClusterMap, row: &StripeRow) -> usize {
-    let is_node_up = |node| {
+    let is_node_up = |node_id| {
         map.nodes
-            .get(&node)
+            .get(&node_id)
             .is_some_and(|node| node.state == NodeState::Up)
     };
     let is_reachable = |shard_index: &ShardIndex| {
         map.shard_locations(row, *shard_index)
-            .any(|disk| map.node_of(disk).is_some_and(is_node_up))
+            .any(|disk_id| map.node_of(disk_id).is_some_and(is_node_up))
     };
     row.shards().filter(is_reachable).count()
 }

@@ -31,7 +31,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The DCB settings and counters of an interface.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
-pub struct TrafficClasses {
+pub struct DcbSettings {
     /// Bitmask of the priorities with Priority Flow Control (PFC) enabled; `None` if the driver
     /// does not report it.
     pub pfc_priorities: Option<u8>,
@@ -42,7 +42,7 @@ pub struct TrafficClasses {
 }
 
 /// Queries the kernel for the DCB settings of `interface_name`.
-pub fn query_traffic_classes(interface_name: &str) -> io::Result<TrafficClasses> {
+pub fn read_dcb_settings(interface_name: &str) -> io::Result<DcbSettings> {
     let socket = socket_with(
         AddressFamily::NETLINK,
         SocketType::RAW,
@@ -81,7 +81,7 @@ fn encode_attribute(attribute_type: u16, value: &[u8]) -> Vec<u8> {
     bytes
 }
 
-fn parse_response(response: &[u8]) -> io::Result<TrafficClasses> {
+fn parse_response(response: &[u8]) -> io::Result<DcbSettings> {
     let malformed_error = || {
         io::Error::new(
             io::ErrorKind::InvalidData,
@@ -103,19 +103,19 @@ fn parse_response(response: &[u8]) -> io::Result<TrafficClasses> {
         .get(DCB_HEADER_BYTES..)
         .filter(|_| message_type == RTM_GETDCB)
         .ok_or_else(malformed_error)?;
-    let mut classes = TrafficClasses::default();
+    let mut settings = DcbSettings::default();
     for (_, ieee_attributes) in
         parse_attributes(payload).filter(|(attribute_type, _)| *attribute_type == DCB_ATTR_IEEE)
     {
         for (attribute_type, value) in parse_attributes(ieee_attributes) {
             match attribute_type {
-                DCB_ATTR_IEEE_PFC => parse_pfc(value, &mut classes).ok_or_else(malformed_error)?,
-                DCB_ATTR_IEEE_APP_TABLE => parse_app_table(value, &mut classes),
+                DCB_ATTR_IEEE_PFC => parse_pfc(value, &mut settings).ok_or_else(malformed_error)?,
+                DCB_ATTR_IEEE_APP_TABLE => parse_app_table(value, &mut settings),
                 _ => {}
             }
         }
     }
-    Ok(classes)
+    Ok(settings)
 }
 
 /// Parses `struct ieee_pfc`, which has these fields:
@@ -123,10 +123,10 @@ fn parse_response(response: &[u8]) -> io::Result<TrafficClasses> {
 /// - at offset 1, the bitmask of priorities;
 /// - at offset 8, the counts of pause frames sent, one `u64` per priority;
 /// - at offset 72, the counts of pause frames received, in the same form.
-fn parse_pfc(value: &[u8], classes: &mut TrafficClasses) -> Option<()> {
-    classes.pfc_priorities = Some(*value.get(1)?);
+fn parse_pfc(value: &[u8], settings: &mut DcbSettings) -> Option<()> {
+    settings.pfc_priorities = Some(*value.get(1)?);
     let counter_at = |offset: usize| Some(u64::from_ne_bytes(*value.get(offset..)?.first_chunk()?));
-    for (priority, pause_counts) in classes.pause_frame_counts.iter_mut().enumerate() {
+    for (priority, pause_counts) in settings.pause_frame_counts.iter_mut().enumerate() {
         *pause_counts = (
             counter_at(8 + 8 * priority)?,
             counter_at(72 + 8 * priority)?,
@@ -137,14 +137,14 @@ fn parse_pfc(value: &[u8], classes: &mut TrafficClasses) -> Option<()> {
 
 /// Parses `struct dcb_app` entries. Each has a selector, a priority and a `protocol` field. Keeps
 /// only the entries with the DSCP selector, in which `protocol` holds the DSCP value.
-fn parse_app_table(app_table: &[u8], classes: &mut TrafficClasses) {
+fn parse_app_table(app_table: &[u8], settings: &mut DcbSettings) {
     for (_, entry) in parse_attributes(app_table)
         .filter(|(attribute_type, _)| *attribute_type == DCB_ATTR_IEEE_APP)
     {
         if let ([IEEE_8021QAZ_APP_SEL_DSCP, priority, ..], Some(dscp)) =
             (entry, read_u16_at(entry, 2))
         {
-            classes.dscp_to_priority.insert(dscp as u8, *priority);
+            settings.dscp_to_priority.insert(dscp as u8, *priority);
         }
     }
 }
@@ -194,12 +194,12 @@ mod tests {
             encode_attribute(DCB_ATTR_IEEE, &ieee_attributes),
         ]
         .concat();
-        let classes = parse_response(&build_response(RTM_GETDCB, &payload)).unwrap();
+        let settings = parse_response(&build_response(RTM_GETDCB, &payload)).unwrap();
         assert_eq!(
-            (classes.pfc_priorities, classes.pause_frame_counts[3]),
+            (settings.pfc_priorities, settings.pause_frame_counts[3]),
             (Some(8), (7, 9))
         );
-        assert_eq!(classes.dscp_to_priority, BTreeMap::from([(26, 3)]));
+        assert_eq!(settings.dscp_to_priority, BTreeMap::from([(26, 3)]));
         for truncated_len in 0..payload.len() {
             let _ = parse_response(&build_response(RTM_GETDCB, &payload[..truncated_len]));
         }
@@ -219,13 +219,13 @@ mod tests {
     /// therefore rejects it with `EOPNOTSUPP` or `EPERM`, and not with a parse error.
     #[test]
     fn kernel_can_parse_the_request() {
-        let errno = query_traffic_classes("lo").unwrap_err().raw_os_error();
+        let errno = read_dcb_settings("lo").unwrap_err().raw_os_error();
         assert!(
             [Some(libc::EOPNOTSUPP), Some(libc::EPERM)].contains(&errno),
             "{errno:?}"
         );
         assert_eq!(
-            query_traffic_classes("nosuch0").unwrap_err().raw_os_error(),
+            read_dcb_settings("nosuch0").unwrap_err().raw_os_error(),
             Some(libc::ENODEV)
         );
     }

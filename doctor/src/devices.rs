@@ -69,8 +69,8 @@ mod tests {
 
     #[test]
     fn port_is_read_from_sysfs() {
-        let (_dir, root) = fake_host(HEALTHY_NIC_FILES);
-        let [port] = &list_rdma_ports(&root)[..] else {
+        let (_dir, host_root) = fake_host(HEALTHY_NIC_FILES);
+        let [port] = &list_rdma_ports(&host_root)[..] else {
             panic!("expected exactly one port")
         };
         assert_eq!(

@@ -26,7 +26,7 @@ mod root;
 mod system;
 
 use anyhow::Result;
-use dcb::TrafficClasses;
+use dcb::DcbSettings;
 use finding::{Finding, Severity};
 use roles::HostConfig;
 use root::HostRoot;
@@ -84,15 +84,15 @@ pub async fn run(arguments: DoctorArguments) -> Result<()> {
         }
         config_result => (config_result?, Vec::new()),
     };
-    if let Some(cluster) = &host_config.cluster_section {
-        cluster.apply_to_process();
+    if let Some(cluster_section) = &host_config.cluster_section {
+        cluster_section.apply_to_process();
     }
     if let Some(address) = arguments.serve {
         return pair::serve(&host_root, &host_config, address).await;
     }
     findings.extend(match &arguments.peer {
         Some(peer) => pair::check_network_path(&host_root, &host_config, peer).await?,
-        None => run_host_checks(&host_root, &host_config, dcb::query_traffic_classes),
+        None => run_host_checks(&host_root, &host_config, dcb::read_dcb_settings),
     });
     findings.sort_by_key(|finding| finding.severity);
     let text = match () {
@@ -135,7 +135,7 @@ fn config_error_finding(error: &anyhow::Error) -> Finding {
 fn run_host_checks(
     host_root: &HostRoot,
     host_config: &HostConfig,
-    query_dcb_settings: impl Fn(&str) -> io::Result<TrafficClasses>,
+    query_dcb_settings: impl Fn(&str) -> io::Result<DcbSettings>,
 ) -> Vec<Finding> {
     let (rdma_ports, processes) = (
         devices::list_rdma_ports(host_root),
@@ -300,9 +300,9 @@ mod tests {
             fake_host(&[devices::HEALTHY_NIC_FILES, &misconfigured_files].concat());
         let host_config = HostConfig::read(Some(&host_root.path("node.toml")), None).unwrap();
         let mut findings = run_host_checks(&host_root, &host_config, |_| {
-            Ok(TrafficClasses {
+            Ok(DcbSettings {
                 pfc_priorities: Some(0),
-                ..TrafficClasses::default()
+                ..DcbSettings::default()
             })
         });
         for prefix in [
@@ -393,7 +393,7 @@ mod tests {
         let findings = run_host_checks(
             &HostRoot::new("/"),
             &HostConfig::default(),
-            dcb::query_traffic_classes,
+            dcb::read_dcb_settings,
         );
         assert_eq!(find_by_prefix(&findings, "Linux ").topic, "kernel");
     }

@@ -220,20 +220,20 @@ fn check_memlock(role: &Role, limits: ResourceLimits, needs_rdma: bool) -> Optio
 fn check_open_file_limit(role: &Role, limits: ResourceLimits) -> Finding {
     let Role {
         name: role_name,
-        file_descriptor_count: descriptor_count,
+        file_descriptor_count: required_descriptor_count,
         ..
     } = *role;
-    if limits.max_open_files >= descriptor_count {
+    if limits.max_open_files >= required_descriptor_count {
         return Finding::ok(
             TOPIC,
             format!(
-                "the {role_name}'s open file limit is high enough for the {descriptor_count} \
+                "the {role_name}'s open file limit is high enough for the {required_descriptor_count} \
                  files that it may need"
             ),
         );
     }
     let text = format!(
-        "the {role_name} is limited to {} open files, but may need {descriptor_count}",
+        "the {role_name} is limited to {} open files, but may need {required_descriptor_count}",
         limits.max_open_files
     );
     with_limit_fix(

@@ -7,7 +7,7 @@
 //! - Explicit Congestion Notification (ECN);
 //! - its packet loss counters.
 
-use super::dcb::TrafficClasses;
+use super::dcb::DcbSettings;
 use super::devices::{Kind, RdmaPort};
 use super::finding::Finding;
 use super::root::HostRoot;
@@ -33,7 +33,7 @@ pub fn check_lossless_roce(
     host_root: &HostRoot,
     ports: &[RdmaPort],
     traffic_class: u8,
-    query_dcb_settings: impl Fn(&str) -> io::Result<TrafficClasses>,
+    query_dcb_settings: impl Fn(&str) -> io::Result<DcbSettings>,
 ) -> Vec<Finding> {
     let mut findings = Vec::new();
     for port in ports.iter().filter(|port| port.kind == Kind::Roce) {
@@ -98,7 +98,7 @@ fn check_card_qos(
     host_root: &HostRoot,
     interface: &str,
     dscp: u8,
-    dcb_settings_result: io::Result<TrafficClasses>,
+    dcb_settings_result: io::Result<DcbSettings>,
 ) -> Vec<Finding> {
     // The way to find the trust mode depends on the driver. NVIDIA's driver package shows it in
     // sysfs, and also provides the `mlnx_qos` tool. With the in-kernel driver, the card trusts DSCP
@@ -240,7 +240,7 @@ mod tests {
     use crate::root::fake_host;
     use std::collections::BTreeMap;
 
-    fn run_checks(extra_files: &[(&str, &str)], dcb_settings: &TrafficClasses) -> Vec<Finding> {
+    fn run_checks(extra_files: &[(&str, &str)], dcb_settings: &DcbSettings) -> Vec<Finding> {
         let (_dir, host_root) = fake_host(&[HEALTHY_NIC_FILES, extra_files].concat());
         check_lossless_roce(&host_root, &list_rdma_ports(&host_root), 106, |interface| {
             assert_eq!(interface, "eth1");
@@ -248,11 +248,11 @@ mod tests {
         })
     }
 
-    fn healthy_dcb_settings() -> TrafficClasses {
-        TrafficClasses {
+    fn healthy_dcb_settings() -> DcbSettings {
+        DcbSettings {
             pfc_priorities: Some(8),
             dscp_to_priority: BTreeMap::from([(26, 3)]),
-            ..TrafficClasses::default()
+            ..DcbSettings::default()
         }
     }
 
@@ -286,9 +286,9 @@ mod tests {
                 "12",
             ),
         ];
-        let unconfigured_dcb_settings = TrafficClasses {
+        let unconfigured_dcb_settings = DcbSettings {
             pfc_priorities: Some(0),
-            ..TrafficClasses::default()
+            ..DcbSettings::default()
         };
         let findings = run_checks(&extra_files, &unconfigured_dcb_settings);
         let fix_commands =
@@ -330,10 +330,10 @@ mod tests {
 
     #[test]
     fn mapped_priority_is_checked_and_unreadable_dcb_settings_are_reported() {
-        let custom_priority_settings = TrafficClasses {
+        let custom_priority_settings = DcbSettings {
             pfc_priorities: Some(8),
             dscp_to_priority: BTreeMap::from([(26, 5)]),
-            ..TrafficClasses::default()
+            ..DcbSettings::default()
         };
         assert_eq!(
             find_by_prefix(
@@ -343,7 +343,7 @@ mod tests {
             .severity,
             Severity::Warning
         );
-        let priority_zero_settings = TrafficClasses {
+        let priority_zero_settings = DcbSettings {
             dscp_to_priority: BTreeMap::from([(26, 0)]),
             ..healthy_dcb_settings()
         };

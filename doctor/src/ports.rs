@@ -134,18 +134,18 @@ fn read_listening_sockets(host_root: &HostRoot) -> Vec<ListeningSocket> {
 /// Parses a line such as `0: 0100007F:2382 00000000:0000 0A …`. The inode is the tenth field.
 fn parse_listening_socket(line: &str) -> Option<ListeningSocket> {
     let fields: Vec<&str> = line.split_whitespace().collect();
-    let (hex_address, hex_port) = fields.get(1)?.split_once(':')?;
+    let (hex_ip, hex_port) = fields.get(1)?.split_once(':')?;
     let inode = (*fields.get(9)?).to_owned();
     let port = u16::from_str_radix(hex_port, 16).ok()?;
     (fields.get(3) == Some(&TCP_LISTEN)).then_some(ListeningSocket {
-        address: parse_hex_address(hex_address)?,
+        address: parse_hex_ip(hex_ip)?,
         port,
         inode,
     })
 }
 
 /// Parses an address written as hexadecimal 32-bit words in native byte order.
-fn parse_hex_address(text: &str) -> Option<IpAddr> {
+fn parse_hex_ip(text: &str) -> Option<IpAddr> {
     let word_at = |offset: usize| {
         Some(
             u32::from_str_radix(text.get(offset..offset + 8)?, 16)
@@ -290,18 +290,15 @@ mod tests {
 
     #[test]
     fn kernel_address_format_is_parsed() {
+        assert_eq!(parse_hex_ip("0100007F"), Some("127.0.0.1".parse().unwrap()));
         assert_eq!(
-            parse_hex_address("0100007F"),
-            Some("127.0.0.1".parse().unwrap())
-        );
-        assert_eq!(
-            parse_hex_address("00000000000000000000000001000000"),
+            parse_hex_ip("00000000000000000000000001000000"),
             Some("::1".parse().unwrap())
         );
         assert_eq!(
-            parse_hex_address("0000000000000000FFFF00000400000A"),
+            parse_hex_ip("0000000000000000FFFF00000400000A"),
             Some("10.0.0.4".parse().unwrap())
         );
-        assert_eq!(parse_hex_address("é00007F"), None);
+        assert_eq!(parse_hex_ip("é00007F"), None);
     }
 }

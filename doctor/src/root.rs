@@ -82,13 +82,13 @@ impl HostRoot {
 #[cfg(test)]
 pub fn fake_host(files: &[(&str, &str)]) -> (tempfile::TempDir, HostRoot) {
     let dir = tempfile::tempdir().unwrap();
-    let root = HostRoot::new(dir.path());
+    let host_root = HostRoot::new(dir.path());
     for (path, text) in files {
-        let path = root.path(path);
+        let path = host_root.path(path);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, text).unwrap();
     }
-    (dir, root)
+    (dir, host_root)
 }
 
 #[cfg(test)]
@@ -97,7 +97,7 @@ mod tests {
 
     #[test]
     fn files_are_read_below_the_root() {
-        let (_dir, root) = fake_host(&[
+        let (_dir, host_root) = fake_host(&[
             ("proc/sys/kernel/osrelease", "6.12.3-amd64\n"),
             (
                 "proc/meminfo",
@@ -105,22 +105,25 @@ mod tests {
             ),
             ("sys/empty", "\n"),
         ]);
-        assert_eq!(root.kernel_version(), Some((6, 12)));
+        assert_eq!(host_root.kernel_version(), Some((6, 12)));
         assert_eq!(
             (
-                root.read_meminfo("MemTotal"),
-                root.read_meminfo("HugePages_Free")
+                host_root.read_meminfo("MemTotal"),
+                host_root.read_meminfo("HugePages_Free")
             ),
             (Some(16 << 20), Some(12))
         );
         assert_eq!(
-            (root.read_text("/sys/empty"), root.read_text("/sys/none")),
+            (
+                host_root.read_text("/sys/empty"),
+                host_root.read_text("/sys/none")
+            ),
             (None, None)
         );
-        assert_eq!(root.list_dir("/"), ["proc", "sys"]);
-        assert!(root.is_absent("/sys/none") && !root.is_absent("/sys/empty"));
+        assert_eq!(host_root.list_dir("/"), ["proc", "sys"]);
+        assert!(host_root.is_absent("/sys/none") && !host_root.is_absent("/sys/empty"));
         assert!(
-            !root.is_absent("/sys/empty/below"),
+            !host_root.is_absent("/sys/empty/below"),
             "a failed lookup does not prove absence"
         );
     }

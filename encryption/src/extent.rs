@@ -112,8 +112,8 @@ impl ExtentEncryptor {
     /// If `output` has the wrong length, or `plaintext` exceeds AES-GCM's limit of 64 GiB.
     #[allow(clippy::expect_used)] // A package is at most 64 KiB.
     pub fn encrypt_package_into(&mut self, plaintext: &[u8], is_last: bool, output: &mut [u8]) {
-        let mut base_nonce = self.base_nonce;
-        for (byte, package_number_byte) in base_nonce
+        let mut package_nonce = self.base_nonce;
+        for (byte, package_number_byte) in package_nonce
             .iter_mut()
             .rev()
             .zip(self.next_package_number.to_le_bytes())
@@ -122,10 +122,10 @@ impl ExtentEncryptor {
         }
         let associated_data = Aad::from(package_associated_data(self.next_package_number, is_last));
         self.next_package_number += 1;
-        let unique_nonce = Nonce::assume_unique_for_key(base_nonce);
+        let unique_nonce = Nonce::assume_unique_for_key(package_nonce);
         let (ciphertext, trailer) = output.split_at_mut(plaintext.len());
         let (tag_out, nonce_out) = trailer.split_at_mut(TAG_BYTES);
-        nonce_out.copy_from_slice(&base_nonce);
+        nonce_out.copy_from_slice(&package_nonce);
         let result = self.extent_key.seal_out_of_place_scatter(
             unique_nonce,
             associated_data,
@@ -290,18 +290,18 @@ mod tests {
         key: &DataKey,
         ciphertext: &[u8],
         range: Range<usize>,
-        extent_len: usize,
+        extent_plaintext_len: usize,
     ) -> Result<Vec<u8>, DecryptError> {
         let decryptor = key.extent_decryptor(&Extent {
             stripe: STRIPE_ID,
             offset: EXTENT_OFFSET,
-            bytes: extent_len as u32,
+            bytes: extent_plaintext_len as u32,
         });
         let PackageRange {
             first_package_number,
             stored_range,
             skip_bytes: skipped_bytes,
-        } = covering_packages(range.clone(), extent_len);
+        } = covering_packages(range.clone(), extent_plaintext_len);
         let mut plaintext = Vec::new();
         for (package_number, package) in
             (first_package_number..).zip(ciphertext[stored_range].chunks(PACKAGE_BYTES))

@@ -126,10 +126,12 @@ mod tests {
                 .is_err()
         );
         for index in 0..wrapped_key.len() {
-            let mut corrupted_key = wrapped_key.clone();
-            corrupted_key[index] ^= 1;
+            let mut corrupted_wrapped_key = wrapped_key.clone();
+            corrupted_wrapped_key[index] ^= 1;
             assert!(
-                wrapping_key.unwrap_key(&corrupted_key, b"here").is_err(),
+                wrapping_key
+                    .unwrap_key(&corrupted_wrapped_key, b"here")
+                    .is_err(),
                 "{index}"
             );
             assert!(

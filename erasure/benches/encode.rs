@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use tenfour_erasure::bench::{Options, measure};
 
-fn env_number(name: &str) -> Option<usize> {
+fn read_env_number(name: &str) -> Option<usize> {
     env::var(name).ok()?.parse().ok()
 }
 
@@ -35,8 +35,9 @@ fn main() {
             })
             .collect();
     }
-    options.rounds = env_number("ROUNDS").unwrap_or(options.rounds);
-    options.slice = env_number("MS").map_or(options.slice, |ms| Duration::from_millis(ms as u64));
+    options.rounds = read_env_number("ROUNDS").unwrap_or(options.rounds);
+    options.slice =
+        read_env_number("MS").map_or(options.slice, |ms| Duration::from_millis(ms as u64));
     match measure(&options, |stage| eprintln!("{stage}")) {
         Ok(report) => println!("{report}"),
         Err(error) => eprintln!("{error}"),

@@ -28,11 +28,11 @@ pub fn crc64(bytes: &[u8]) -> u64 {
 /// Returns the CRC of two concatenated byte strings, given the CRC of each string and the length of
 /// the second.
 #[must_use]
-pub const fn crc64_combine(a: u64, b: u64, b_bytes: u64) -> u64 {
-    if b_bytes == 0 {
-        a ^ b
+pub const fn crc64_combine(first_crc: u64, second_crc: u64, second_bytes: u64) -> u64 {
+    if second_bytes == 0 {
+        first_crc ^ second_crc
     } else {
-        multiply_polynomials(a, shift_factor(b_bytes)) ^ b
+        multiply_polynomials(first_crc, shift_factor(second_bytes)) ^ second_crc
     }
 }
 

@@ -173,16 +173,17 @@ mod tests {
         for constant in 0..=255_u8 {
             let [low_nibble_table, high_nibble_table] = NIBBLE_TABLES[usize::from(constant)];
             let matrix = BIT_MATRICES[usize::from(constant)].to_be_bytes();
-            for x in 0..=255_u8 {
-                let product = multiply(constant, x);
+            for operand in 0..=255_u8 {
+                let product = multiply(constant, operand);
                 assert_eq!(
-                    low_nibble_table[usize::from(x & 15)] ^ high_nibble_table[usize::from(x >> 4)],
+                    low_nibble_table[usize::from(operand & 15)]
+                        ^ high_nibble_table[usize::from(operand >> 4)],
                     product
                 );
-                let affine_product = (0..8).fold(0, |bits, row| {
-                    bits | ((matrix[row] & x).count_ones() as u8 & 1) << row
+                let affine_product = (0..8).fold(0, |bits, row_index| {
+                    bits | ((matrix[row_index] & operand).count_ones() as u8 & 1) << row_index
                 });
-                assert_eq!(affine_product, product, "{constant} · {x}");
+                assert_eq!(affine_product, product, "{constant} · {operand}");
             }
         }
     }
@@ -197,8 +198,8 @@ mod tests {
                 .collect();
             let mut parity = vec![[0_u8; 1]; PARITY_SHARDS];
             reference_codec.encode_sep(&data, &mut parity).unwrap();
-            for (row, [product]) in PARITY_MATRIX.iter().zip(parity) {
-                assert_eq!(row[column], product);
+            for (row, [coefficient]) in PARITY_MATRIX.iter().zip(parity) {
+                assert_eq!(row[column], coefficient);
             }
         }
     }

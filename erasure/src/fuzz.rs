@@ -123,14 +123,14 @@ impl FuzzCase {
 /// the parity is not computed.
 fn build_stripe(case: &FuzzCase, seed_bytes: &[u8]) -> [Vec<u8>; 14] {
     let shard_bytes = case.shard_bytes;
-    let shard_byte_at = |index: usize, offset: usize| {
+    let shard_byte_at = |shard_index: usize, offset: usize| {
         let seed_byte = seed_bytes
-            .get((index * 31 + offset) % seed_bytes.len().max(1))
+            .get((shard_index * 31 + offset) % seed_bytes.len().max(1))
             .copied()
-            .unwrap_or(index as u8);
+            .unwrap_or(shard_index as u8);
         seed_byte
             .wrapping_mul(((offset / 7) as u8) << 1 | 1)
-            .wrapping_add(index as u8)
+            .wrapping_add(shard_index as u8)
     };
     let mut shards: [Vec<u8>; 14] = std::array::from_fn(|index| {
         (0..shard_bytes)
@@ -171,22 +171,19 @@ fn encode_and_verify_checksums(
 ) -> Result<Vec<Vec<u8>>, CodecError> {
     let shard_bytes = data.first().map_or(0, Vec::len);
     let mut parity = vec![vec![CANARY; shard_bytes]; 4];
-    let mut shard_checksums: [BlockSums; 14] = Default::default();
+    let mut sums_per_shard: [BlockSums; 14] = Default::default();
     let data_slices: [&[u8]; 10] =
         std::array::from_fn(|index| data.get(index).map_or(&[][..], Vec::as_slice));
     let mut parity_slices: [&mut [u8]; 4] = Default::default();
     parity_slices
         .iter_mut()
         .zip(&mut parity)
-        .for_each(|(output, parity)| *output = parity);
-    codec.encode(&data_slices, &mut parity_slices, Some(&mut shard_checksums))?;
-    for (block_checksums, shard) in shard_checksums.iter().zip(data.iter().chain(&parity)) {
-        assert_eq!(*block_checksums, block_sums(shard), "{}", codec.name());
-        assert_eq!(
-            crc64_of_blocks(block_checksums, shard.len()),
-            Some(crc64(shard))
-        );
-        assert!(verify_blocks(shard, 0, block_checksums).is_ok());
+        .for_each(|(parity_slice, parity_shard)| *parity_slice = parity_shard);
+    codec.encode(&data_slices, &mut parity_slices, Some(&mut sums_per_shard))?;
+    for (sums, shard) in sums_per_shard.iter().zip(data.iter().chain(&parity)) {
+        assert_eq!(*sums, block_sums(shard), "{}", codec.name());
+        assert_eq!(crc64_of_blocks(sums, shard.len()), Some(crc64(shard)));
+        assert!(verify_blocks(shard, 0, sums).is_ok());
     }
     Ok(parity)
 }

@@ -27,9 +27,9 @@ impl Md5 {
     /// Creates the state for an empty stream.
     #[must_use]
     pub const fn new() -> Self {
-        let initial_state = [0x6745_2301, 0xefcd_ab89, 0x98ba_dcfe, 0x1032_5476];
+        let initial_chaining_value = [0x6745_2301, 0xefcd_ab89, 0x98ba_dcfe, 0x1032_5476];
         Self {
-            chain: initial_state,
+            chain: initial_chaining_value,
             partial_block: [0; BLOCK_BYTES],
             total_bytes: 0,
         }
@@ -81,11 +81,11 @@ impl Md5 {
         padding[0] = 0x80;
         // The padding is one 0x80 byte followed by zeros. It ends 8 bytes before a block boundary,
         // and the message length fills those 8 bytes.
-        let padding_to_next_block = BLOCK_BYTES + (BLOCK_BYTES - 8) - self.partial_block_len();
-        let padding_len = if padding_to_next_block > BLOCK_BYTES {
-            padding_to_next_block - BLOCK_BYTES
+        let two_block_padding_len = BLOCK_BYTES + (BLOCK_BYTES - 8) - self.partial_block_len();
+        let padding_len = if two_block_padding_len > BLOCK_BYTES {
+            two_block_padding_len - BLOCK_BYTES
         } else {
-            padding_to_next_block
+            two_block_padding_len
         };
         padding[padding_len..padding_len + 8].copy_from_slice(&length_bits.to_le_bytes());
         self.update(&padding[..padding_len + 8]);
@@ -108,14 +108,15 @@ impl Md5 {
         if buffered_len == 0 {
             return bytes;
         }
-        let (consumed_bytes, rest) = bytes.split_at(bytes.len().min(BLOCK_BYTES - buffered_len));
+        let (consumed_bytes, unconsumed_bytes) =
+            bytes.split_at(bytes.len().min(BLOCK_BYTES - buffered_len));
         self.partial_block[buffered_len..buffered_len + consumed_bytes.len()]
             .copy_from_slice(consumed_bytes);
         self.total_bytes = self.total_bytes.wrapping_add(consumed_bytes.len() as u64);
         if self.partial_block_len() == 0 && !consumed_bytes.is_empty() {
             kernel::compress(&mut self.chain, &self.partial_block);
         }
-        rest
+        unconsumed_bytes
     }
 
     /// Buffers `tail` as the new partial block. `tail` must be shorter than a block, and must be
@@ -168,14 +169,14 @@ impl Md5Lanes {
         let inputs: Vec<&[u8]> = (0..self.lanes())
             .filter_map(|lane| test_pattern.get(lane * 7..lane * 7 + 640))
             .collect();
-        let mut md5_states = vec![Md5::new(); inputs.len()];
+        let mut streams = vec![Md5::new(); inputs.len()];
         self.update(
-            &mut md5_states
+            &mut streams
                 .iter_mut()
                 .zip(inputs.iter().copied())
                 .collect::<Vec<_>>(),
         );
-        md5_states
+        streams
             .into_iter()
             .zip(inputs)
             .all(|(parallel_md5, input)| {
@@ -224,7 +225,7 @@ impl Md5Lanes {
         for (md5, bytes) in streams.iter_mut() {
             *bytes = md5.fill_partial_block(bytes);
         }
-        while self.advance_streams(streams) {}
+        while self.hash_next_blocks(streams) {}
         for (md5, bytes) in streams {
             md5.start_partial_block(bytes);
         }
@@ -233,7 +234,7 @@ impl Md5Lanes {
     /// Selects up to one stream per lane, and hashes the same number of blocks from each. The
     /// selected stream with the least input determines that number. Returns false if no stream has
     /// a whole block left.
-    fn advance_streams(&self, streams: &mut [(&mut Md5, &[u8])]) -> bool {
+    fn hash_next_blocks(&self, streams: &mut [(&mut Md5, &[u8])]) -> bool {
         let whole_blocks_len = |bytes: &[u8]| bytes.len() / BLOCK_BYTES * BLOCK_BYTES;
         let has_whole_block = |stream: &&mut (&mut Md5, &[u8])| stream.1.len() >= BLOCK_BYTES;
         let mut selected_streams: Vec<_> = streams
@@ -260,22 +261,23 @@ impl Md5Lanes {
                     .map(|(_, bytes)| whole_blocks_len(bytes))
                     .min()
                     .unwrap_or_default();
-                let mut lane_states = [Chain::default(); LANES_MAX];
+                let mut chaining_values = [Chain::default(); LANES_MAX];
                 let mut lane_inputs: [&[u8]; LANES_MAX] = [&[]; LANES_MAX];
-                for ((lane_state, input), (md5, bytes)) in lane_states
+                for ((chaining_value, input), (md5, bytes)) in chaining_values
                     .iter_mut()
                     .zip(&mut lane_inputs)
                     .zip(&mut *selected_streams)
                 {
                     (*input, *bytes) = bytes.split_at(bytes_per_stream);
-                    *lane_state = md5.chain;
+                    *chaining_value = md5.chain;
                 }
                 self.kernel.advance(
-                    &mut lane_states[..stream_count],
+                    &mut chaining_values[..stream_count],
                     &lane_inputs[..stream_count],
                 );
-                for (lane_state, (md5, _)) in lane_states.into_iter().zip(selected_streams) {
-                    md5.chain = lane_state;
+                for (chaining_value, (md5, _)) in chaining_values.into_iter().zip(selected_streams)
+                {
+                    md5.chain = chaining_value;
                     md5.total_bytes = md5.total_bytes.wrapping_add(bytes_per_stream as u64);
                 }
                 true
@@ -346,13 +348,13 @@ mod tests {
                 let inputs: Vec<Vec<u8>> = (0..stream_count)
                     .map(|stream_index| test_bytes(64 * 7, stream_index as u64))
                     .collect();
-                let mut md5_states = vec![Md5::new(); stream_count];
-                let mut stream_updates: Vec<_> = md5_states
+                let mut streams = vec![Md5::new(); stream_count];
+                let mut stream_updates: Vec<_> = streams
                     .iter_mut()
                     .zip(inputs.iter().map(Vec::as_slice))
                     .collect();
                 parallel_hasher.update(&mut stream_updates);
-                for (md5, input) in md5_states.into_iter().zip(&inputs) {
+                for (md5, input) in streams.into_iter().zip(&inputs) {
                     assert_eq!(
                         md5.finish(),
                         reference_digest(input),

@@ -54,19 +54,20 @@ impl ReconstructionPlan {
         );
 
         let inverse = invert_parity_submatrix(lost_data_indices, used_parity_rows);
-        let mut combine = [[0; PARITY_SHARDS]; PARITY_SHARDS];
-        for (coefficients, shard_index) in combine.iter_mut().zip(requested) {
+        let mut syndrome_matrix = [[0; PARITY_SHARDS]; PARITY_SHARDS];
+        for (coefficients, shard_index) in syndrome_matrix.iter_mut().zip(requested) {
             *coefficients =
                 syndrome_coefficients(*shard_index, lost_data_indices, used_parity_rows, &inverse);
         }
-        let mut sources = std::array::from_fn(|shard_index| shard_index);
+        let mut source_indices = std::array::from_fn(|shard_index| shard_index);
         for (shard_index, row) in lost_data_indices.iter().zip(used_parity_rows) {
-            sources[*shard_index] = DATA_SHARDS + row;
+            source_indices[*shard_index] = DATA_SHARDS + row;
         }
         Self {
-            combine,
-            rows: combine.map(|coefficients| to_source_coefficients(&coefficients, &sources)),
-            sources,
+            combine: syndrome_matrix,
+            rows: syndrome_matrix
+                .map(|coefficients| to_source_coefficients(&coefficients, &source_indices)),
+            sources: source_indices,
         }
     }
 
@@ -90,9 +91,9 @@ impl ReconstructionPlan {
         present_shards: &[Option<&'a [u8]>; TOTAL_SHARDS],
         requested_indices: &[usize],
     ) -> ([&'a [u8]; DATA_SHARDS], [&'a [u8]; PARITY_SHARDS]) {
-        let filler = present_shards[self.sources[0]].unwrap_or_default();
+        let default_filler = present_shards[self.sources[0]].unwrap_or_default();
         let mut stored_parity: [&[u8]; PARITY_SHARDS] =
-            std::array::from_fn(|row| present_shards[DATA_SHARDS + row].unwrap_or(filler));
+            std::array::from_fn(|row| present_shards[DATA_SHARDS + row].unwrap_or(default_filler));
         // Set the filler of each requested parity shard to `stored_parity[output_index]`. That
         // entry may itself be replaced later in the same pass, so repeat the pass until no entry
         // can change.
@@ -103,8 +104,9 @@ impl ReconstructionPlan {
                 }
             }
         }
-        let mut data: [&[u8]; DATA_SHARDS] =
-            std::array::from_fn(|shard_index| present_shards[shard_index].unwrap_or(filler));
+        let mut data: [&[u8]; DATA_SHARDS] = std::array::from_fn(|shard_index| {
+            present_shards[shard_index].unwrap_or(default_filler)
+        });
         for (output_index, shard_index) in requested_indices.iter().enumerate() {
             if let Some(data_input) = data.get_mut(*shard_index) {
                 *data_input = stored_parity[output_index];
@@ -164,24 +166,26 @@ impl ReconstructionPlan {
                 .iter()
                 .any(|shard_index| PAIR_COUNT - shard_index / 2 == *pair_number)
         };
-        let (intact_pairs, 3) = collect_up_to_four((1..=PAIR_COUNT).filter(is_intact)) else {
+        let (intact_pair_numbers, 3) = collect_up_to_four((1..=PAIR_COUNT).filter(is_intact))
+        else {
             return None;
         };
-        let [a, b, c, _] = intact_pairs;
+        let [a, b, c, _] = intact_pair_numbers;
         let is_collinear = a ^ b == c;
-        let lost_pairs = if is_collinear {
-            let first_lost_pair = PAIR_COUNT - requested_indices.first()? / 2;
+        let damaged_pair_numbers = if is_collinear {
+            let first_damaged_pair_number = PAIR_COUNT - requested_indices.first()? / 2;
             [
-                first_lost_pair,
-                first_lost_pair ^ a,
-                first_lost_pair ^ b,
-                first_lost_pair ^ c,
+                first_damaged_pair_number,
+                first_damaged_pair_number ^ a,
+                first_damaged_pair_number ^ b,
+                first_damaged_pair_number ^ c,
             ]
         } else {
             [a ^ b, a ^ c, b ^ c, a ^ b ^ c]
         };
         let mut output_positions = [0; PARITY_SHARDS];
-        for (output_position, pair_number) in output_positions.iter_mut().zip(lost_pairs) {
+        for (output_position, pair_number) in output_positions.iter_mut().zip(damaged_pair_numbers)
+        {
             *output_position = requested_indices
                 .iter()
                 .position(|shard_index| PAIR_COUNT - shard_index / 2 == pair_number)?;
@@ -202,7 +206,7 @@ impl ReconstructionPlan {
             partner_indices[2],
             partner_indices[3],
         ];
-        let rows = output_positions.map(|output_position| {
+        let correction_coefficients = output_positions.map(|output_position| {
             let coefficient_of = |shard_index: usize| {
                 self.sources
                     .iter()
@@ -224,14 +228,18 @@ impl ReconstructionPlan {
         let third_basis_coefficients = solve_linear_combination(
             pair_weights(a),
             pair_weights(b),
-            pair_weights(if is_collinear { lost_pairs[0] } else { c }),
+            pair_weights(if is_collinear {
+                damaged_pair_numbers[0]
+            } else {
+                c
+            }),
         );
         Some(PartnerPlan {
             sources: source_indices,
             output_positions,
             is_collinear,
             third_basis_coefficients,
-            rows,
+            rows: correction_coefficients,
         })
     }
 }
@@ -285,7 +293,7 @@ fn collect_up_to_four(indices: impl Iterator<Item = usize>) -> ([usize; PARITY_S
 fn syndrome_coefficients(
     shard_index: usize,
     lost_data_indices: &[usize],
-    parity_rows: &[usize],
+    used_parity_rows: &[usize],
     inverse: &SquareMatrix,
 ) -> [u8; PARITY_SHARDS] {
     let mut coefficients = [0; PARITY_SHARDS];
@@ -294,7 +302,7 @@ fn syndrome_coefficients(
             None => u8::from(*lost_shard_index == shard_index),
             Some(row) => PARITY_MATRIX[row][*lost_shard_index],
         };
-        for (column, row) in parity_rows.iter().enumerate() {
+        for (column, row) in used_parity_rows.iter().enumerate() {
             coefficients[*row] ^= multiply(lost_shard_factor, inverse[lost_shard_position][column]);
         }
     }
@@ -319,14 +327,17 @@ fn to_source_coefficients(
     })
 }
 
-/// Inverts the submatrix of the parity matrix with rows `parity_rows` and columns `lost_data_indices`, by
+/// Inverts the submatrix of the parity matrix with rows `used_parity_rows` and columns `lost_data_indices`, by
 /// Gauss-Jordan elimination. No pivot is zero, because every square submatrix of an MDS code's
 /// parity matrix is nonsingular.
-fn invert_parity_submatrix(lost_data_indices: &[usize], parity_rows: &[usize]) -> SquareMatrix {
+fn invert_parity_submatrix(
+    lost_data_indices: &[usize],
+    used_parity_rows: &[usize],
+) -> SquareMatrix {
     let dimension = lost_data_indices.len();
     let mut submatrix: SquareMatrix = [[0; PARITY_SHARDS]; PARITY_SHARDS];
     let mut inverse: SquareMatrix = [[0; PARITY_SHARDS]; PARITY_SHARDS];
-    for (row, parity_row) in parity_rows.iter().enumerate() {
+    for (row, parity_row) in used_parity_rows.iter().enumerate() {
         for (column, shard_index) in lost_data_indices.iter().enumerate() {
             submatrix[row][column] = PARITY_MATRIX[*parity_row][*shard_index];
         }

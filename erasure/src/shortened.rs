@@ -44,12 +44,12 @@ pub fn reconstruct_shortened(
     codec: &dyn Codec,
     shape: Shape,
     present: &[Option<&[u8]>; TOTAL_SHARDS],
-    rebuild: &mut [(usize, &mut [u8])],
+    outputs: &mut [(usize, &mut [u8])],
 ) -> Result<(), CodecError> {
-    let Some(shard_bytes) = rebuild.first().map(|(_, buffer)| buffer.len()) else {
+    let Some(shard_bytes) = outputs.first().map(|(_, buffer)| buffer.len()) else {
         return Ok(());
     };
     let mut present = *present;
     present[shape.data_shard_count()..DATA_SHARDS].fill_with(|| Some(zero_shard(shard_bytes)));
-    codec.reconstruct(&present, rebuild)
+    codec.reconstruct(&present, outputs)
 }

@@ -54,7 +54,7 @@ fn check_rebuild(
         .iter()
         .map(|_| vec![0xa5; shard_bytes + misalignment + 1])
         .collect();
-    let mut rebuild_requests: Vec<(usize, &mut [u8])> = requested_indices
+    let mut rebuild_buffers: Vec<(usize, &mut [u8])> = requested_indices
         .iter()
         .copied()
         .zip(
@@ -64,7 +64,7 @@ fn check_rebuild(
         )
         .collect();
     codec
-        .reconstruct(&present_shards, &mut rebuild_requests)
+        .reconstruct(&present_shards, &mut rebuild_buffers)
         .unwrap();
     for (shard_index, buffer) in requested_indices.iter().zip(&output_buffers) {
         let codec_name = codec.name();
@@ -102,7 +102,7 @@ fn every_codec_rebuilds_all_1471_loss_patterns() {
 #[test]
 fn every_codec_rebuilds_every_loss_pattern_of_every_shape() {
     const SHARD_BYTES: usize = 64 * 5;
-    let mut pattern_count = 0;
+    let mut recoverable_pattern_count = 0;
     for shape in Shape::all() {
         let is_stored = |shard_index: usize| !(shape.data_shard_count()..10).contains(&shard_index);
         // A stripe of this shape stores only its first `data_shard_count()` data shards. Leave
@@ -123,7 +123,7 @@ fn every_codec_rebuilds_every_loss_pattern_of_every_shape() {
                 lost.len() <= 5 && lost.iter().all(|shard_index| is_stored(*shard_index))
             })
             .collect();
-        pattern_count += loss_patterns.iter().filter(|lost| lost.len() <= 4).count();
+        recoverable_pattern_count += loss_patterns.iter().filter(|lost| lost.len() <= 4).count();
         for codec in all_codecs() {
             let mut parity = [[0xa5; SHARD_BYTES]; 4];
             let mut parity_slices = parity.each_mut().map(|shard| &mut shard[..]);
@@ -147,13 +147,13 @@ fn every_codec_rebuilds_every_loss_pattern_of_every_shape() {
                 });
                 let mut output_buffers = vec![[0xa5; SHARD_BYTES]; lost_shard_indices.len()];
                 let output_slices = output_buffers.iter_mut().map(|buffer| &mut buffer[..]);
-                let mut rebuild_requests: Vec<_> = lost_shard_indices
+                let mut rebuild_buffers: Vec<_> = lost_shard_indices
                     .iter()
                     .copied()
                     .zip(output_slices)
                     .collect();
                 let result =
-                    reconstruct_shortened(&*codec, shape, &present_shards, &mut rebuild_requests);
+                    reconstruct_shortened(&*codec, shape, &present_shards, &mut rebuild_buffers);
                 if lost_shard_indices.len() == 5 {
                     assert!(matches!(result, Err(CodecError::TooFewShards { .. })));
                     continue;
@@ -169,7 +169,7 @@ fn every_codec_rebuilds_every_loss_pattern_of_every_shape() {
             }
         }
     }
-    assert_eq!(pattern_count, 4912);
+    assert_eq!(recoverable_pattern_count, 4912);
 }
 
 /// The reference crate is `reed-solomon-erasure`.
@@ -315,7 +315,7 @@ fn verified_reconstruction_reports_corrupt_shard() {
             damaged_stripe[bad_index][offset] ^= 0x10;
             let lost_index = (bad_index + 5) % 14;
             let mut buffer = vec![0; shard_bytes];
-            let mut omitted_shard_mask = 1 << lost_index;
+            let mut lost_mask = 1 << lost_index;
             let mut reported_bad_blocks = Vec::new();
             loop {
                 let mut shards_to_rebuild = [RebuiltShard {
@@ -324,13 +324,13 @@ fn verified_reconstruction_reports_corrupt_shard() {
                     sums: BlockSums::new(),
                 }];
                 match codec.reconstruct_verified(
-                    &sources_with_checksums(&damaged_stripe, &checksums, omitted_shard_mask),
+                    &sources_with_checksums(&damaged_stripe, &checksums, lost_mask),
                     &mut shards_to_rebuild,
                 ) {
                     Ok(()) => break,
                     Err(CodecError::BadShard { index, block }) => {
                         reported_bad_blocks.push((index, block));
-                        omitted_shard_mask |= 1 << index;
+                        lost_mask |= 1 << index;
                     }
                     Err(error) => panic!("{}: {error}", codec.name()),
                 }
@@ -358,7 +358,7 @@ fn verified_reconstruction_reports_corrupt_shard() {
                 .filter(|shard_index| *shard_index != bad_index && *shard_index != lost_index)
                 .take(3)
                 .collect();
-            let omitted_shard_mask = other_lost_indices
+            let lost_mask = other_lost_indices
                 .iter()
                 .fold(1 << lost_index, |mask, shard_index| mask | 1 << shard_index);
             let mut shards_to_rebuild = [RebuiltShard {
@@ -367,7 +367,7 @@ fn verified_reconstruction_reports_corrupt_shard() {
                 sums: BlockSums::new(),
             }];
             let result = codec.reconstruct_verified(
-                &sources_with_checksums(&damaged_stripe, &checksums, omitted_shard_mask),
+                &sources_with_checksums(&damaged_stripe, &checksums, lost_mask),
                 &mut shards_to_rebuild,
             );
             assert_eq!(
@@ -688,9 +688,9 @@ fn invalid_calls_return_specific_errors() {
             Err(CodecError::NotMissing { index: 4 })
         );
         assert!(!CodecError::NotMissing { index: 4 }.is_retryable());
-        let mut duplicate_rebuild_requests = [(2, &mut output[..]), (2, &mut second_output[..])];
+        let mut duplicate_rebuild_buffers = [(2, &mut output[..]), (2, &mut second_output[..])];
         assert_eq!(
-            codec.reconstruct(&present_shards, &mut duplicate_rebuild_requests),
+            codec.reconstruct(&present_shards, &mut duplicate_rebuild_buffers),
             Err(CodecError::AskedTwice { index: 2 })
         );
 

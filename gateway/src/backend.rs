@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tenfour_kms::KeyManager;
 use tenfour_metadata_client::api::cluster::ClusterSuccess;
-use tenfour_metadata_client::api::index::{IndexSuccess, VersionPage, VersionsRequest};
+use tenfour_metadata_client::api::index::{IndexSuccess, ListVersionsRequest, VersionPage};
 use tenfour_metadata_client::api::{ClusterCommand, Config, IndexResponse, ListPage, ListRequest};
 use tenfour_ops::NotReady;
 use tenfour_ops::direct::DirectReadSettings;
@@ -51,7 +51,7 @@ impl Backend for Gateway {
         self.state.event_targets.clone()
     }
 
-    fn replication_destination_check(&self) -> Option<Arc<dyn DestinationValidator>> {
+    fn replication_destination_validator(&self) -> Option<Arc<dyn DestinationValidator>> {
         Some(Arc::new(DestinationChecker {
             metadata: self.metadata().clone(),
             key_manager: self.state.key_manager.clone(),
@@ -165,8 +165,8 @@ impl Backend for Gateway {
             // The bucket is being imported from another store, so a missing key may still exist
             // there. Clear the result for each such key. The caller then reads the key separately,
             // which also checks the other store.
-            for object in &mut lookup.open_results {
-                object.take_if(|result| matches!(result, Err(ReadError::NoSuchKey)));
+            for open_result in &mut lookup.open_results {
+                open_result.take_if(|result| matches!(result, Err(ReadError::NoSuchKey)));
             }
         }
         Ok(lookup)
@@ -188,16 +188,16 @@ impl Backend for Gateway {
         &self,
         bodies: Vec<&mut Box<dyn BodyStream>>,
     ) -> Vec<Result<(), ReadError>> {
-        Gateway::prefetch(self, bodies).await
+        Gateway::prefetch_many(self, bodies).await
     }
 
     async fn commit(
         &self,
         authorizer: &dyn Authorize,
         key: &ObjectKey,
-        make_command: &CommandBuilder<'_>,
+        build_command: &CommandBuilder<'_>,
     ) -> Result<IndexSuccess, OpError> {
-        Ok(Gateway::commit(self, authorizer, key, make_command).await?)
+        Ok(Gateway::commit(self, authorizer, key, build_command).await?)
     }
 
     async fn query(
@@ -218,7 +218,7 @@ impl Backend for Gateway {
             && let Some(import) = self.import_for_request(authorizer)?
         {
             let bucket = AuthorizedBucket::new(import.bucket.clone(), &self.config());
-            return Box::pin(import.query_parts(build_query(&bucket))).await;
+            return Box::pin(import.import_and_query_parts(build_query(&bucket))).await;
         }
         Ok(response)
     }
@@ -234,7 +234,7 @@ impl Backend for Gateway {
 
     async fn list_versions(
         &self,
-        request: VersionsRequest,
+        request: ListVersionsRequest,
     ) -> Result<(ConfigVersion, VersionPage), OpError> {
         match self.import_for_bucket(request.bucket) {
             Some(import) => Ok(Box::pin(import.list_versions(request))
@@ -251,7 +251,7 @@ impl Backend for Gateway {
         Ok(self.metadata().cluster_command(command).await??)
     }
 
-    fn index_groups(&self) -> Vec<MetaGroupId> {
+    fn index_group_ids(&self) -> Vec<MetaGroupId> {
         self.metadata().index_groups()
     }
 

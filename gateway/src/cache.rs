@@ -69,7 +69,7 @@ pub(crate) struct StripeRange {
 /// extent. Each page is cached separately.
 #[derive(Clone, Copy)]
 pub(crate) struct PagedExtent {
-    pub(crate) extent: StripeRange,
+    pub(crate) extent_range: StripeRange,
 }
 
 impl PagedExtent {
@@ -82,12 +82,12 @@ impl PagedExtent {
         let to_key = move |start: usize, end: usize| StripeRange {
             start: start as u32,
             end: end as u32,
-            ..self.extent
+            ..self.extent_range
         };
-        let offset_in_page = (range.start - self.extent.start as usize) % PAGE_BYTES;
+        let offset_in_page = (range.start - self.extent_range.start as usize) % PAGE_BYTES;
         let page_starts = (range.start - offset_in_page..range.end).step_by(PAGE_BYTES);
         page_starts.map(move |start| {
-            let end = (start + PAGE_BYTES).min(self.extent.end as usize);
+            let end = (start + PAGE_BYTES).min(self.extent_range.end as usize);
             let range_in_page = to_key(start.max(range.start), end.min(range.end));
             (to_key(start, end), range_in_page)
         })
@@ -373,11 +373,11 @@ impl AdmissionFilter {
         self.slots.get(slot_index).is_some_and(|slot| {
             // A concurrent update may be lost, which only delays an admission.
             let tags = slot.load(Ordering::Relaxed);
-            let is_known = [tags as u32, (tags >> 32) as u32].contains(&tag);
-            if !is_known {
+            let was_read_recently = [tags as u32, (tags >> 32) as u32].contains(&tag);
+            if !was_read_recently {
                 slot.store(tags << 32 | u64::from(tag), Ordering::Relaxed);
             }
-            is_known
+            was_read_recently
         })
     }
 }
@@ -443,7 +443,7 @@ mod tests {
             lease: tenfour_types::LeaseId(2),
             counter: 3,
         };
-        let record_read = |start| {
+        let record_read_at = |start| {
             admission_filter.check_and_insert(&StripeRange {
                 stripe_id,
                 parity_digest: Digest([0; _]),
@@ -452,7 +452,7 @@ mod tests {
             })
         };
         assert_eq!(
-            [0, 1, 0, 1, 2, 0].map(record_read),
+            [0, 1, 0, 1, 2, 0].map(record_read_at),
             [false, false, true, true, false, false]
         );
     }
@@ -516,7 +516,7 @@ mod tests {
         let cache = new_cache(16 << 20);
         let (extent, range) = (700..700 + 4 * PAGE_BYTES + 9, 5000..3 * PAGE_BYTES);
         let paged_extent = PagedExtent {
-            extent: stripe_range(1, extent.clone()),
+            extent_range: stripe_range(1, extent.clone()),
         };
         let stripe_data: Bytes = (0..extent.end).map(|index| (index % 251) as u8).collect();
         let chunks = [

@@ -109,12 +109,12 @@ pub(crate) struct Authorization {
 
 impl Gateway {
     /// Commits one command to the metadata group that owns `key`. If the authorization turns out to
-    /// be stale, `make_command` is called again with a new command id.
+    /// be stale, `build_command` is called again with a new command id.
     pub async fn commit<F>(
         &self,
         authorizer: &dyn Authorize,
         key: &ObjectKey,
-        make_command: F,
+        build_command: F,
     ) -> Result<IndexSuccess, CommitError>
     where
         F: Fn(&AuthorizedBucket, CommandId) -> IndexCommand + Send + Sync,
@@ -126,7 +126,7 @@ impl Gateway {
             key,
             None,
             Vec::new(),
-            make_command,
+            build_command,
         )
         .await
         .map(|(_, success)| success)
@@ -142,7 +142,7 @@ impl Gateway {
         key: &ObjectKey,
         expected_bucket_id: Option<BucketId>,
         mut stripe_tickets: Vec<StripeTicket>,
-        make_command: F,
+        build_command: F,
     ) -> Result<(CommandId, IndexSuccess), CommitError>
     where
         F: Fn(&AuthorizedBucket, CommandId) -> IndexCommand + Send + Sync,
@@ -158,7 +158,7 @@ impl Gateway {
             }
             let command_ticket = self.lease().allocate_command();
             let command_id = command_ticket.id();
-            let command = make_command(&authorization.bucket, command_id);
+            let command = build_command(&authorization.bucket, command_id);
             if import_prepared_config_version != Some(authorization.config_version)
                 && let Some(prerequisite) = ImportPrerequisite::for_command(&command)
                 && authorization
@@ -227,12 +227,12 @@ impl Gateway {
     pub async fn query_group<F>(
         &self,
         authorizer: &dyn Authorize,
-        make_query: F,
+        build_query: F,
     ) -> Result<IndexResponse, QueryError>
     where
         F: Fn(&AuthorizedBucket) -> (MetaGroupId, IndexQuery) + Send + Sync,
     {
-        self.query_with_ticket(authorizer, make_query)
+        self.query_with_ticket(authorizer, build_query)
             .await
             .map(|(_, response, _)| response.response)
     }
@@ -242,7 +242,7 @@ impl Gateway {
     pub(crate) async fn query_with_ticket<F>(
         &self,
         authorizer: &dyn Authorize,
-        make_query: F,
+        build_query: F,
     ) -> Result<(Authorization, VersionedIndexResponse, ReadTicket), QueryError>
     where
         F: Fn(&AuthorizedBucket) -> (MetaGroupId, IndexQuery) + Send + Sync,
@@ -250,7 +250,7 @@ impl Gateway {
         let to_query_error = |error: MetadataError| QueryError::Metadata(error.to_string());
         let mut authorization = self.authorize(authorizer).await?;
         for _ in 0..ATTEMPTS_MAX {
-            let (group_id, query) = make_query(&authorization.bucket);
+            let (group_id, query) = build_query(&authorization.bucket);
             let result = self
                 .single_flight
                 .query(&self.lease(), group_id, query)

@@ -83,14 +83,17 @@ impl DurableStripe {
         stripe: &AddressedStripe,
         epoch: Epoch,
         placement: &Placement,
-        durable_copies: &[Option<(DiskId, StoreAck)>; TOTAL_SHARDS],
+        accepted_copies: &[Option<(DiskId, StoreAck)>; TOTAL_SHARDS],
         transports: TransportSet,
     ) -> Option<Self> {
         let mut placement_overrides = Vec::new();
-        for index in stripe.shape().shards() {
-            let (disk, _) = durable_copies[index.get()].as_ref()?;
-            if placement.home_disks[index.get()] != *disk {
-                placement_overrides.push(PlacementOverride { index, disk: *disk });
+        for shard_index in stripe.shape().shards() {
+            let (disk, _) = accepted_copies[shard_index.get()].as_ref()?;
+            if placement.home_disks[shard_index.get()] != *disk {
+                placement_overrides.push(PlacementOverride {
+                    index: shard_index,
+                    disk: *disk,
+                });
             }
         }
         let row = StripeRow {
@@ -157,7 +160,7 @@ pub(crate) async fn write_stripe_shards(
         stripe: &stripe,
         inbox: Inbox::new(),
         attempts: Vec::with_capacity(TOTAL_SHARDS),
-        durable_copies: std::array::from_fn(|_| None),
+        accepted_copies: std::array::from_fn(|_| None),
         standby_copies: std::array::from_fn(|_| None),
         shards_to_send: VecDeque::new(),
         failed_disks: Vec::new(),
@@ -175,13 +178,13 @@ pub(crate) async fn write_stripe_shards(
     let Fanout {
         map,
         placement,
-        durable_copies,
+        accepted_copies,
         transports,
         ..
     } = fanout;
     write_result?;
     let durable_stripe =
-        DurableStripe::new(&stripe, map.epoch, &placement, &durable_copies, transports)
+        DurableStripe::new(&stripe, map.epoch, &placement, &accepted_copies, transports)
             .ok_or_else(|| {
                 FanoutError::Unavailable(
                     "the storage nodes did not acknowledge all shards of the stripe".to_owned(),
@@ -203,7 +206,7 @@ struct ShardWriteAttempt<'a> {
     /// Keeps this attempt's buffer alive until the attempt finishes. A retry or hedge sends the
     /// shard record from a buffer of its own, because its shard header differs from that of the
     /// first attempt.
-    copy_buffer: Option<RecordBufferGuard<'a>>,
+    record_buffer_guard: Option<RecordBufferGuard<'a>>,
 }
 
 struct Fanout<'a> {
@@ -217,7 +220,7 @@ struct Fanout<'a> {
     stripe: &'a AddressedStripe,
     inbox: Arc<Inbox<StoreResponse>>,
     attempts: Vec<ShardWriteAttempt<'a>>,
-    durable_copies: [Option<(DiskId, StoreAck)>; TOTAL_SHARDS],
+    accepted_copies: [Option<(DiskId, StoreAck)>; TOTAL_SHARDS],
     /// Durable copies on a node that already holds another shard of this stripe. Such a copy is
     /// used only if the shard's initial disk fails or does not respond in time.
     standby_copies: [Option<(DiskId, StoreAck)>; TOTAL_SHARDS],
@@ -249,16 +252,16 @@ impl<'a> Fanout<'a> {
     /// staging slots. Such a shard is queued, and sent to its home disk later. A substitute is not
     /// used, because it could put two shards on one disk and lower the stripe's failure tolerance.
     fn send_initial_attempts(&mut self, credits: Vec<Option<Credit>>) {
-        for (index, credit) in self.stripe.shape().shards().zip(credits) {
-            let disk = self.placement.initial_disks[index.get()];
+        for (shard_index, credit) in self.stripe.shape().shards().zip(credits) {
+            let disk = self.placement.initial_disks[shard_index.get()];
             failpoints::trigger(failpoints::SENDING);
-            match (credit, self.stripe.record(index)) {
+            match (credit, self.stripe.record(shard_index)) {
                 (Some(credit), Some(shard_record)) => {
-                    self.send_shard(index, disk, credit, shard_record, None);
+                    self.send_shard(shard_index, disk, credit, shard_record, None);
                 }
                 _ => {
-                    self.shards_to_retry_on_home_disk.push(index);
-                    self.shards_to_send.push_back(index);
+                    self.shards_to_retry_on_home_disk.push(shard_index);
+                    self.shards_to_send.push_back(shard_index);
                 }
             }
         }
@@ -270,7 +273,7 @@ impl<'a> Fanout<'a> {
         disk: DiskId,
         credit: Credit,
         shard_record: Frozen,
-        copy_buffer: Option<RecordBufferGuard<'a>>,
+        record_buffer_guard: Option<RecordBufferGuard<'a>>,
     ) {
         let (provider, record_bytes) = (credit.provider(), shard_record.len());
         let send_failed = credit
@@ -283,7 +286,7 @@ impl<'a> Fanout<'a> {
                 .node_traffic
                 .record_store(provider, record_bytes);
         }
-        let copy_buffer = copy_buffer.filter(|_| !send_failed);
+        let record_buffer_guard = record_buffer_guard.filter(|_| !send_failed);
         let (epoch, started_at) = (self.map.epoch, Instant::now());
         self.attempts.push(ShardWriteAttempt {
             shard_index,
@@ -291,7 +294,7 @@ impl<'a> Fanout<'a> {
             epoch,
             started_at,
             is_finished: send_failed,
-            copy_buffer,
+            record_buffer_guard,
         });
         if send_failed {
             self.queue_next_attempt(shard_index);
@@ -306,7 +309,7 @@ impl<'a> Fanout<'a> {
         let mut map_refresh: Option<MapRefreshFuture<'a>> = None;
         let mut next_check_at = Instant::now() + self.gateway_state.nodes.store_hedge_delay();
         let shape = self.stripe.shape();
-        while shape.shards().any(|index| self.is_not_durable(index)) {
+        while shape.shards().any(|index| self.lacks_accepted_copy(index)) {
             if acquire_future.is_none() {
                 acquire_future = self.prepare_next_attempt(deadline)?;
             }
@@ -355,7 +358,7 @@ impl<'a> Fanout<'a> {
             return;
         };
         attempt.is_finished = true;
-        attempt.copy_buffer = None;
+        attempt.record_buffer_guard = None;
         let (shard_index, disk_id, epoch, started_at) = (
             attempt.shard_index,
             attempt.disk,
@@ -428,15 +431,15 @@ impl<'a> Fanout<'a> {
     /// stripe would then survive fewer node failures. Such a copy is held as a standby. It is
     /// accepted only if the shard's initial disk fails, or does not respond within
     /// [`INITIAL_DISK_GRACE_PERIOD`].
-    fn record_durable_copy(&mut self, index: ShardIndex, disk: DiskId, ack: StoreAck) {
-        let is_standby =
-            self.is_substitute_sharing_node(index, disk) && self.is_initial_disk_pending(index);
+    fn record_durable_copy(&mut self, shard_index: ShardIndex, disk: DiskId, ack: StoreAck) {
+        let is_standby = self.is_substitute_sharing_node(shard_index, disk)
+            && self.is_initial_disk_pending(shard_index);
         let copies = if is_standby {
             &mut self.standby_copies
         } else {
-            &mut self.durable_copies
+            &mut self.accepted_copies
         };
-        if let Some(entry @ None) = copies.get_mut(index.get()) {
+        if let Some(entry @ None) = copies.get_mut(shard_index.get()) {
             *entry = Some((disk, ack));
         }
     }
@@ -444,14 +447,14 @@ impl<'a> Fanout<'a> {
     /// Accepts the standby copies of shards whose initial disk has failed or exceeded its grace
     /// period.
     fn accept_standby_copies(&mut self) {
-        for index in self.stripe.shape().shards() {
-            if self.is_not_durable(index)
-                && !self.is_initial_disk_pending(index)
+        for shard_index in self.stripe.shape().shards() {
+            if self.lacks_accepted_copy(shard_index)
+                && !self.is_initial_disk_pending(shard_index)
                 && let Some(standby) = self
                     .standby_copies
-                    .get_mut(index.get())
+                    .get_mut(shard_index.get())
                     .and_then(Option::take)
-                && let Some(durable_copy) = self.durable_copies.get_mut(index.get())
+                && let Some(durable_copy) = self.accepted_copies.get_mut(shard_index.get())
             {
                 *durable_copy = Some(standby);
             }
@@ -459,22 +462,22 @@ impl<'a> Fanout<'a> {
     }
 
     /// Whether `disk` is a substitute on the same node as another shard's initial disk.
-    fn is_substitute_sharing_node(&self, index: ShardIndex, disk: DiskId) -> bool {
+    fn is_substitute_sharing_node(&self, shard_index: ShardIndex, disk: DiskId) -> bool {
         let node = self.map.node_of(disk);
         let other_shards = self
             .placement
             .initial_locations()
-            .filter(|(other_index, _)| *other_index != index);
-        self.placement.initial_disks[index.get()] != disk
+            .filter(|(other_index, _)| *other_index != shard_index);
+        self.placement.initial_disks[shard_index.get()] != disk
             && other_shards
                 .map(|(_, initial_disk)| self.map.node_of(initial_disk))
                 .any(|other_node| other_node == node)
     }
 
-    fn is_initial_disk_pending(&self, index: ShardIndex) -> bool {
+    fn is_initial_disk_pending(&self, shard_index: ShardIndex) -> bool {
         let initial_disk_attempt = self.attempts.iter().rev().find(|attempt| {
-            attempt.shard_index == index
-                && attempt.disk == self.placement.initial_disks[index.get()]
+            attempt.shard_index == shard_index
+                && attempt.disk == self.placement.initial_disks[shard_index.get()]
         });
         initial_disk_attempt.is_some_and(|attempt| {
             !attempt.is_finished
@@ -485,33 +488,33 @@ impl<'a> Fanout<'a> {
     /// Queues another attempt for every shard whose latest attempt is overdue.
     fn hedge_overdue_shards(&mut self) {
         let hedge_delay = self.gateway_state.nodes.store_hedge_delay();
-        for index in self.stripe.shape().shards() {
+        for shard_index in self.stripe.shape().shards() {
             let latest_attempt = self
                 .attempts
                 .iter()
                 .rev()
-                .find(|attempt| attempt.shard_index == index);
-            if self.is_not_durable(index)
-                && self.standby_copies[index.get()].is_none()
+                .find(|attempt| attempt.shard_index == shard_index);
+            if self.lacks_accepted_copy(shard_index)
+                && self.standby_copies[shard_index.get()].is_none()
                 && latest_attempt.is_some_and(|attempt| {
                     !attempt.is_finished && attempt.started_at.elapsed() >= hedge_delay
                 })
             {
                 increment(&self.gateway_state.counters.write_hedges);
-                self.queue_next_attempt(index);
+                self.queue_next_attempt(shard_index);
             }
         }
     }
 
-    fn is_not_durable(&self, index: ShardIndex) -> bool {
-        self.durable_copies
-            .get(index.get())
+    fn lacks_accepted_copy(&self, shard_index: ShardIndex) -> bool {
+        self.accepted_copies
+            .get(shard_index.get())
             .is_some_and(Option::is_none)
     }
 
-    fn queue_next_attempt(&mut self, index: ShardIndex) {
-        if self.is_not_durable(index) && !self.shards_to_send.contains(&index) {
-            self.shards_to_send.push_back(index);
+    fn queue_next_attempt(&mut self, shard_index: ShardIndex) {
+        if self.lacks_accepted_copy(shard_index) && !self.shards_to_send.contains(&shard_index) {
+            self.shards_to_send.push_back(shard_index);
         }
     }
 
@@ -521,17 +524,17 @@ impl<'a> Fanout<'a> {
         &mut self,
         deadline: Instant,
     ) -> Result<Option<SlotAndBufferFuture<'a>>, FanoutError> {
-        while let Some(index) = self.shards_to_send.pop_front() {
-            if !self.is_not_durable(index) {
+        while let Some(shard_index) = self.shards_to_send.pop_front() {
+            if !self.lacks_accepted_copy(shard_index) {
                 continue;
             }
             let has_attempt_in_flight = self
                 .attempts
                 .iter()
-                .any(|attempt| attempt.shard_index == index && !attempt.is_finished);
-            let home_disk = self.take_home_disk_retry(index);
-            let chosen_disk = if self.attempt_count(index) < ATTEMPTS_PER_SHARD_MAX {
-                home_disk.or_else(|| self.choose_substitute(index))
+                .any(|attempt| attempt.shard_index == shard_index && !attempt.is_finished);
+            let home_disk = self.take_home_disk_retry(shard_index);
+            let chosen_disk = if self.attempt_count(shard_index) < ATTEMPTS_PER_SHARD_MAX {
+                home_disk.or_else(|| self.choose_substitute(shard_index))
             } else {
                 None
             };
@@ -545,7 +548,7 @@ impl<'a> Fanout<'a> {
                     let record_bytes = self.stripe.record_bytes();
                     return Ok(Some(Box::pin(acquire_slot_and_buffer(
                         self.gateway_state,
-                        index,
+                        shard_index,
                         disk,
                         node,
                         record_bytes,
@@ -559,39 +562,42 @@ impl<'a> Fanout<'a> {
         Ok(None)
     }
 
-    fn send_with_acquired_slot(&mut self, (index, disk, slot_and_buffer): SlotAndBufferResult<'a>) {
+    fn send_with_acquired_slot(
+        &mut self,
+        (shard_index, disk, slot_and_buffer): SlotAndBufferResult<'a>,
+    ) {
         // No slot or buffer was available in time; another disk may be faster.
-        let Some((credit, mut copy_buffer)) = slot_and_buffer else {
-            return self.queue_next_attempt(index);
+        let Some((credit, mut record_buffer)) = slot_and_buffer else {
+            return self.queue_next_attempt(shard_index);
         };
-        if !self.is_not_durable(index) {
+        if !self.lacks_accepted_copy(shard_index) {
             return;
         }
         let copied_len = self.stripe.copy_record_for_disk(
-            index,
+            shard_index,
             disk,
             self.map.epoch,
-            copy_buffer.as_mut_slice(),
+            record_buffer.as_mut_slice(),
         );
         if let Some((guard, shard_record)) =
-            copied_len.and_then(|record_bytes| copy_buffer.freeze(record_bytes))
+            copied_len.and_then(|record_bytes| record_buffer.freeze(record_bytes))
         {
-            if self.placement.home_disks[index.get()] != disk {
+            if self.placement.home_disks[shard_index.get()] != disk {
                 increment(&self.gateway_state.counters.substitute_writes);
             }
-            self.send_shard(index, disk, credit, shard_record, Some(guard));
+            self.send_shard(shard_index, disk, credit, shard_record, Some(guard));
         }
     }
 
     /// Handles a `StaleEpoch` rejection. The shard was sent using the cluster map of `epoch`, and
     /// its home disk has changed since then.
-    fn handle_stale_map(&mut self, index: ShardIndex, epoch: Epoch) {
+    fn handle_stale_map(&mut self, shard_index: ShardIndex, epoch: Epoch) {
         increment(&self.gateway_state.counters.stale_map_rejections);
         if self.map.epoch == epoch {
-            return self.shards_awaiting_new_map.push(index);
+            return self.shards_awaiting_new_map.push(shard_index);
         }
-        self.shards_to_retry_on_home_disk.push(index);
-        self.queue_next_attempt(index);
+        self.shards_to_retry_on_home_disk.push(shard_index);
+        self.queue_next_attempt(shard_index);
     }
 
     /// Continues with `newer_map`, and queues the shards that were rejected as stale. They go to
@@ -613,7 +619,7 @@ impl<'a> Fanout<'a> {
 
 async fn acquire_slot_and_buffer(
     gateway_state: &GatewayState,
-    index: ShardIndex,
+    shard_index: ShardIndex,
     disk: DiskId,
     node: NodeId,
     record_bytes: usize,
@@ -622,7 +628,7 @@ async fn acquire_slot_and_buffer(
     let acquire_future = timeout(max_wait, async {
         // Acquire the buffer first: holding a staging slot while waiting for memory would block
         // other writes.
-        let copy_buffer = gateway_state
+        let record_buffer = gateway_state
             .memory
             .acquire_record_buffer(record_bytes)
             .await;
@@ -633,9 +639,9 @@ async fn acquire_slot_and_buffer(
             .await
             .ok()?
             .pop()?;
-        Some((credit, copy_buffer))
+        Some((credit, record_buffer))
     });
-    (index, disk, acquire_future.await.ok().flatten())
+    (shard_index, disk, acquire_future.await.ok().flatten())
 }
 
 async fn await_if_some<T>(future: &mut Option<Pin<Box<dyn Future<Output = T> + Send + '_>>>) -> T {

@@ -219,7 +219,7 @@ impl Gateway {
             ));
         }
         let event_targets = Arc::new(EventTargets::new(&config.events)?);
-        let metadata_config = MetadataClientOptions {
+        let metadata_options = MetadataClientOptions {
             timeout: config.metadata_timeout,
             ..MetadataClientOptions::new(
                 config.cluster,
@@ -227,7 +227,7 @@ impl Gateway {
                 config.metadata_peers.clone(),
             )
         };
-        let metadata = Metadata::connect(metadata_config).await?;
+        let metadata = Metadata::connect(metadata_options).await?;
         check_transport_offered(config.fabric, &metadata.map())?;
         let key_manager = Arc::new(KeyManager::for_cluster(
             metadata.clone(),
@@ -341,7 +341,7 @@ impl Gateway {
     }
 
     /// Returns the manager that wraps and unwraps the data keys of objects.
-    pub fn keys(&self) -> &KeyManager {
+    pub fn key_manager(&self) -> &KeyManager {
         &self.state.key_manager
     }
 
@@ -361,7 +361,7 @@ impl Gateway {
     }
 
     pub fn free_staging_slot_count(&self) -> usize {
-        self.state.nodes.credit_pool().free_count()
+        self.state.nodes.credit_pool().free_credit_count()
     }
 
     /// Ends the lease and closes the connections. Call only when no request is in progress.
@@ -413,7 +413,7 @@ fn open_domain(config: &GatewayConfig) -> Result<Domain, StartError> {
 /// Fails if no node offers the configured transport, rather than starting a gateway that can reach
 /// no nodes.
 fn check_transport_offered(fabric: Fabric, map: &ClusterMap) -> Result<(), StartError> {
-    let Fabric::Only(requested_provider) = fabric else {
+    let Fabric::Only(requested_transport) = fabric else {
         return Ok(());
     };
     let offered_transports: BTreeSet<String> = map
@@ -430,7 +430,8 @@ fn check_transport_offered(fabric: Fabric, map: &ClusterMap) -> Result<(), Start
             )
         })
         .collect();
-    if offered_transports.is_empty() || offered_transports.contains(&requested_provider.to_string())
+    if offered_transports.is_empty()
+        || offered_transports.contains(&requested_transport.to_string())
     {
         return Ok(());
     }
@@ -439,7 +440,7 @@ fn check_transport_offered(fabric: Fabric, map: &ClusterMap) -> Result<(), Start
         .collect::<Vec<_>>()
         .join(", ");
     Err(StartError::TransportNotOffered {
-        requested: requested_provider,
+        requested: requested_transport,
         registered: offered_transport_list,
     })
 }

@@ -62,10 +62,10 @@ impl From<MemoryExhausted> for GatherError {
 /// future is not being polled.
 pub(crate) struct Gather {
     gateway_state: Arc<GatewayState>,
-    memory_account: UserFlow,
+    user_flow: UserFlow,
     map: Arc<ClusterMap>,
     health_view: HealthView,
-    row: Arc<StripeRow>,
+    stripe_row: Arc<StripeRow>,
     shard_states: [ShardState; TOTAL_SHARDS],
     failed_holders: Vec<FailedHolder>,
     /// Parity shards that are not used for reconstruction, because data rebuilt with them failed
@@ -73,7 +73,7 @@ pub(crate) struct Gather {
     excluded_parity_shards: Vec<ShardIndex>,
     needed_ranges: Vec<ShardRange>,
     fetched_blocks: Vec<FetchedBlocks>,
-    fetches: Vec<SentFetch>,
+    sent_fetches: Vec<SentFetch>,
     inbox: Arc<Inbox<FetchResponse>>,
     retry_state: RetryState,
     /// `None` until the caller first waits for the result. The timeout starts only then, because a
@@ -125,31 +125,32 @@ impl Gather {
     /// unavailable.
     pub(crate) async fn start(
         gateway_state: &Arc<GatewayState>,
-        memory_account: UserFlow,
-        row: &Arc<StripeRow>,
+        user_flow: UserFlow,
+        stripe_row: &Arc<StripeRow>,
         range: Range<usize>,
         may_wait_for_resources: bool,
     ) -> Result<Option<Self>, GatherError> {
         let invalid_row_error = || {
             GatherError::Unavailable(format!(
                 "the metadata of stripe {} has an invalid data length",
-                row.id
+                stripe_row.id
             ))
         };
-        let geometry = StripeGeometry::with_shape(row.data_bytes as usize, row.shape())
-            .ok_or_else(invalid_row_error)?;
+        let geometry =
+            StripeGeometry::with_shape(stripe_row.data_bytes as usize, stripe_row.shape())
+                .ok_or_else(invalid_row_error)?;
         let mut gather = Self {
             gateway_state: gateway_state.clone(),
-            memory_account,
+            user_flow,
             map: gateway_state.metadata.map(),
             health_view: gateway_state.nodes.view_for_reading(),
-            row: row.clone(),
+            stripe_row: stripe_row.clone(),
             shard_states: plan::initial_states(geometry.shape),
             failed_holders: Vec::new(),
             excluded_parity_shards: Vec::new(),
             needed_ranges: plan::needed_ranges(geometry, range),
             fetched_blocks: Vec::new(),
-            fetches: Vec::new(),
+            sent_fetches: Vec::new(),
             inbox: Inbox::new(),
             retry_state: RetryState::default(),
             deadline: None,
@@ -159,7 +160,7 @@ impl Gather {
             gather.restart_fetches().await?;
             return Ok(Some(gather));
         }
-        let Some(planned_fetches) = gather.next_fetches() else {
+        let Some(planned_fetches) = gather.try_plan_fetches() else {
             return Ok(None);
         };
         let has_memory = gather.try_send_fetches(planned_fetches) != SendStatus::NoMemory;
@@ -169,11 +170,12 @@ impl Gather {
     /// Returns the transports that a read of this range would use if no fetch failed.
     pub(crate) fn expected_transports(
         gateway_state: &GatewayState,
-        row: &StripeRow,
+        stripe_row: &StripeRow,
         range: Range<usize>,
     ) -> TransportSet {
         let map = gateway_state.metadata.map();
-        let Some(geometry) = StripeGeometry::with_shape(row.data_bytes as usize, row.shape())
+        let Some(geometry) =
+            StripeGeometry::with_shape(stripe_row.data_bytes as usize, stripe_row.shape())
         else {
             return TransportSet::default();
         };
@@ -182,7 +184,7 @@ impl Gather {
                 .into_iter()
                 .filter_map(|shard_range| {
                     let mut nodes = map
-                        .shard_locations(row, shard_range.index)
+                        .shard_locations(stripe_row, shard_range.shard_index)
                         .filter_map(|disk| map.node_of(disk));
                     nodes.find_map(|node| gateway_state.nodes.link_or_wake(node))
                 });
@@ -201,7 +203,7 @@ impl Gather {
 
     /// Waits until all needed blocks have arrived or can be reconstructed.
     async fn wait_for_enough_shards(&mut self) -> Result<(), GatherError> {
-        let deadline = self.get_or_start_deadline();
+        let deadline = self.get_or_set_deadline();
         while !plan::has_enough_shards(&self.needed_ranges, &self.shard_states) {
             let planned_fetches = self.plan_fetches_with_retry().await?;
             match self.try_send_fetches(planned_fetches) {
@@ -217,7 +219,7 @@ impl Gather {
             }
             let hedge_delay = self.gateway_state.nodes.fetch_hedge_delay();
             let oldest_sent_at = self
-                .fetches
+                .sent_fetches
                 .iter()
                 .filter(|fetch| self.is_outstanding_and_timely(fetch))
                 .map(|fetch| fetch.sent_at)
@@ -229,7 +231,7 @@ impl Gather {
             );
             let wake_at = next_check_at.min(deadline);
             let timely_fetch_count = self
-                .fetches
+                .sent_fetches
                 .iter()
                 .filter(|fetch| self.is_outstanding_and_timely(fetch))
                 .count();
@@ -253,28 +255,28 @@ impl Gather {
         Ok(())
     }
 
-    fn get_or_start_deadline(&mut self) -> Instant {
+    fn get_or_set_deadline(&mut self) -> Instant {
         *self
             .deadline
             .get_or_insert_with(|| Instant::now() + self.gateway_state.read_timeout)
     }
 
     /// Returns the fetches to send now, or `None` if too few shards are available.
-    fn next_fetches(&self) -> Option<Vec<(ShardIndex, Range<usize>)>> {
+    fn try_plan_fetches(&self) -> Option<Vec<(ShardIndex, Range<usize>)>> {
         match plan::plan_fetches(&self.needed_ranges, &self.shard_states) {
             FetchPlan::Fetch(planned_fetches) => Some(planned_fetches),
             FetchPlan::Impossible => None,
         }
     }
 
-    /// Like `next_fetches`, but retries if too few shards are available. Each retry uses the latest
+    /// Like `try_plan_fetches`, but retries if too few shards are available. Each retry uses the latest
     /// cluster map and connections. Fails if the retries time out, or if too few shards can become
     /// available.
     async fn plan_fetches_with_retry(
         &mut self,
     ) -> Result<Vec<(ShardIndex, Range<usize>)>, GatherError> {
         loop {
-            if let Some(planned_fetches) = self.next_fetches() {
+            if let Some(planned_fetches) = self.try_plan_fetches() {
                 return Ok(planned_fetches);
             }
             if !self.prepare_retry().await {
@@ -301,7 +303,7 @@ impl Gather {
     /// again. Waiting while holding memory could deadlock with other gathers.
     async fn restart_fetches(&mut self) -> Result<(), GatherError> {
         self.fetched_blocks.clear();
-        self.fetches.clear();
+        self.sent_fetches.clear();
         self.inbox = Inbox::new();
         self.shard_states
             .iter_mut()
@@ -314,7 +316,7 @@ impl Gather {
         let buffers = self
             .gateway_state
             .memory
-            .take_for_user(self.memory_account, &buffer_lengths)
+            .take_for_user(self.user_flow, &buffer_lengths)
             .await?;
         self.send_fetches(planned_fetches, buffers);
         Ok(())
@@ -326,24 +328,24 @@ impl Gather {
         buffers: Vec<Buffer>,
     ) -> SendStatus {
         let mut status = SendStatus::AllSent;
-        for ((index, range), buffer) in planned_fetches.into_iter().zip(buffers) {
+        for ((shard_index, range), buffer) in planned_fetches.into_iter().zip(buffers) {
             if !self
                 .needed_ranges
                 .iter()
-                .any(|shard_range| shard_range.index == index)
+                .any(|shard_range| shard_range.shard_index == shard_index)
             {
                 increment(&self.gateway_state.counters.read_hedges);
             }
-            let Some((disk, _)) = self.next_holder(index) else {
-                self.shard_states[index.get()].is_failed = true;
+            let Some((disk, _)) = self.next_holder(shard_index) else {
+                self.shard_states[shard_index.get()].is_failed = true;
                 status = SendStatus::SomeFailed;
                 continue;
             };
-            match self.send_fetch(index, disk, range.clone(), buffer) {
-                Ok(()) => self.shard_states[index.get()].in_flight_range = Some(range),
+            match self.send_fetch(shard_index, disk, range.clone(), buffer) {
+                Ok(()) => self.shard_states[shard_index.get()].in_flight_range = Some(range),
                 Err(failure) => {
-                    tracing::debug!(%index, %failure, "failed to send a shard fetch request to a node");
-                    self.handle_fetch_failure(index, disk, failure);
+                    tracing::debug!(index = %shard_index, %failure, "failed to send a shard fetch request to a node");
+                    self.handle_fetch_failure(shard_index, disk, failure);
                     status = SendStatus::SomeFailed;
                 }
             }
@@ -363,14 +365,14 @@ impl Gather {
             .node_of(disk)
             .and_then(|node| self.gateway_state.nodes.link_or_wake(node))
             .ok_or(NodeError::Disconnected)?;
-        let fetch_index = self.fetches.len();
+        let fetch_index = self.sent_fetches.len();
         self.gateway_state
             .counters
             .node_traffic
             .record_fetch(link.provider(), range.len());
         let epoch = self.map.epoch;
         let (sent_at, is_completed) = (Instant::now(), false);
-        self.fetches.push(SentFetch {
+        self.sent_fetches.push(SentFetch {
             shard_index,
             disk,
             range: range.clone(),
@@ -388,15 +390,15 @@ impl Gather {
             fetch_index,
         );
         // A request that was not sent gets no response, so remove its entry.
-        send_result.inspect_err(|_| self.fetches.truncate(fetch_index))
+        send_result.inspect_err(|_| self.sent_fetches.truncate(fetch_index))
     }
 
-    fn shard_ref(&self, index: ShardIndex, disk: DiskId) -> ShardRef {
+    fn shard_ref(&self, shard_index: ShardIndex, disk: DiskId) -> ShardRef {
         ShardRef {
-            stripe: self.row.id,
-            index,
+            stripe: self.stripe_row.id,
+            index: shard_index,
             disk,
-            digest: self.row.digests[index.get()],
+            digest: self.stripe_row.digests[shard_index.get()],
         }
     }
 
@@ -409,7 +411,7 @@ impl Gather {
     /// Marks overdue shards as late, so that they are reconstructed from others.
     fn mark_late_shards(&mut self) {
         let hedge_delay = self.gateway_state.nodes.fetch_hedge_delay();
-        for (fetch_index, fetch) in self.fetches.iter().enumerate() {
+        for (fetch_index, fetch) in self.sent_fetches.iter().enumerate() {
             let shard_state = &mut self.shard_states[fetch.shard_index.get()];
             if fetch.is_in_flight(shard_state) && fetch.sent_at.elapsed() >= hedge_delay {
                 if !shard_state.is_late {
@@ -438,13 +440,13 @@ impl Gather {
 
     async fn handle_responses(&mut self, responses: Vec<FetchResponse>) {
         for FetchResponse { tag, result } in responses {
-            let Some(fetch) = self.fetches.get_mut(tag) else {
+            let Some(fetch) = self.sent_fetches.get_mut(tag) else {
                 continue;
             };
             fetch.is_completed = true;
             let SentFetch {
                 shard_index,
-                disk: disk_id,
+                disk,
                 ref range,
                 epoch,
                 sent_at,
@@ -453,8 +455,8 @@ impl Gather {
             let range = range.clone();
             trace::record_shard_span("fetch shard", sent_at.into_std(), || {
                 let location = trace::ShardLocation {
-                    node_id: self.map.node_of(disk_id),
-                    disk_id,
+                    node_id: self.map.node_of(disk),
+                    disk_id: disk,
                     shard_index,
                 };
                 (location, result.as_ref().err().map(ToString::to_string))
@@ -464,10 +466,10 @@ impl Gather {
                     let verify_result = self
                         .seal_and_verify(shard_index, &range, grant, &checksum_table)
                         .await;
-                    if let (Err(_), Some(node)) = (&verify_result, self.map.node_of(disk_id)) {
+                    if let (Err(_), Some(node)) = (&verify_result, self.map.node_of(disk)) {
                         self.gateway_state
                             .nodes
-                            .request_recheck(node, self.shard_ref(shard_index, disk_id));
+                            .request_recheck(node, self.shard_ref(shard_index, disk));
                     }
                     verify_result
                 }
@@ -491,7 +493,7 @@ impl Gather {
                         bytes,
                     });
                 }
-                Err(failure) => self.handle_fetch_failure(shard_index, disk_id, failure),
+                Err(failure) => self.handle_fetch_failure(shard_index, disk, failure),
             }
         }
     }
@@ -499,13 +501,19 @@ impl Gather {
     /// Revokes the node's access to the buffer, and verifies its contents.
     async fn seal_and_verify(
         &self,
-        index: ShardIndex,
+        shard_index: ShardIndex,
         range: &Range<usize>,
         grant: Grant,
         checksum_table: &ShardChecksums,
     ) -> Result<Frozen, NodeError> {
         let bytes = grant.seal().await.into_buffer().freeze();
-        if are_blocks_intact(&self.row, index, range.start, &bytes, checksum_table) {
+        if are_blocks_intact(
+            &self.stripe_row,
+            shard_index,
+            range.start,
+            &bytes,
+            checksum_table,
+        ) {
             Ok(bytes)
         } else {
             Err(NodeError::Rejected(ShardError::Damaged))
@@ -520,13 +528,13 @@ impl Gather {
         let mut chunks = Vec::with_capacity(self.needed_ranges.len());
         for shard_range in &self.needed_ranges {
             let fetched_blocks = self.fetched_blocks.iter().find(|blocks| {
-                blocks.shard_index == shard_range.index
+                blocks.shard_index == shard_range.shard_index
                     && plan::range_covers(&blocks.range, &shard_range.block_range)
             });
             let find_rebuilt_blocks = || {
                 rebuilt_blocks
                     .iter()
-                    .find(|blocks| blocks.shard_index == shard_range.index)
+                    .find(|blocks| blocks.shard_index == shard_range.shard_index)
             };
             let (blocks_start, block_bytes) = match fetched_blocks {
                 Some(blocks) => (blocks.range.start, Bytes::from_owner(blocks.bytes.clone())),
@@ -547,21 +555,21 @@ impl Gather {
 /// Verifies `blocks`, which start at byte `offset` of the shard. The blocks must match the checksum
 /// table, and the table must match the shard's digest in the stripe's row.
 fn are_blocks_intact(
-    row: &StripeRow,
-    index: ShardIndex,
+    stripe_row: &StripeRow,
+    shard_index: ShardIndex,
     offset: usize,
     blocks: &[u8],
     checksum_table: &ShardChecksums,
 ) -> bool {
     let digest = shard_digest(
-        row.id,
-        index,
+        stripe_row.id,
+        shard_index,
         checksum_table.payload_bytes,
         &checksum_table.block_sums,
     );
-    let matches_row = checksum_table.payload_bytes as usize == row.shard_bytes()
-        && Some(&digest) == row.digests.get(index.get());
-    let is_intact =
+    let table_matches_row = checksum_table.payload_bytes as usize == stripe_row.shard_bytes()
+        && Some(&digest) == stripe_row.digests.get(shard_index.get());
+    let blocks_match_table =
         verify_blocks(blocks, offset / CRC_BLOCK_BYTES, &checksum_table.block_sums).is_ok();
-    (matches_row && is_intact) || is_planted(Bug::DigestIgnored)
+    (table_matches_row && blocks_match_table) || is_planted(Bug::DigestIgnored)
 }

@@ -98,19 +98,19 @@ impl Gateway {
             let group_id = self.metadata().group_of(bucket.id, key);
             let (is_versioned, bucket, key) = (bucket.is_versioned(), bucket.id, key.clone());
             used_versioned_query.store(is_versioned, Ordering::Relaxed);
-            let part_number = if let ReadRange::Part(number) = requested_range {
+            let part_position = if let ReadRange::Part(number) = requested_range {
                 Some(number)
             } else {
                 None
             };
             let range_to_look_up = lookup_range(requested_range);
-            let query = match part_number {
+            let query = match part_position {
                 _ if is_versioned => IndexQuery::Version {
                     bucket,
                     key,
                     version,
                     range: range_to_look_up,
-                    part_position: part_number,
+                    part_position,
                 },
                 Some(number) => IndexQuery::ObjectPart {
                     bucket,
@@ -209,7 +209,7 @@ impl Gateway {
             } else {
                 KeyState::Unencrypted
             },
-            memory_account: UserFlow::for_account(authorizer.fair_queue_name()),
+            user_flow: UserFlow::for_account(authorizer.fair_queue_name()),
             max_step_bytes: STRIPE_DATA_BYTES_MAX,
             copy_end_offset: start,
             buffer: ReadBuffer::default(),
@@ -262,7 +262,7 @@ pub struct ObjectReader {
     fetch_offset: u64,
     end_offset: u64,
     key_state: KeyState,
-    memory_account: UserFlow,
+    user_flow: UserFlow,
     /// Maximum number of bytes in the next step.
     max_step_bytes: usize,
     /// Data before this offset is delivered as a copy, rather than lent to the client from the
@@ -312,7 +312,7 @@ impl BodyStream for ObjectReader {
     }
 
     async fn next_direct_stripe(&mut self) -> Result<Option<Box<dyn DirectStripe>>, ReadError> {
-        self.next_planned_stripe().await
+        self.plan_next_direct_stripe().await
     }
 
     fn set_data_key(&mut self, key: DataKey) {
@@ -510,7 +510,7 @@ impl ObjectReader {
             KeyState::Locked | KeyState::Unlocked(_) => stored_bytes(bytes as usize) as u32,
         };
         PagedExtent {
-            extent: StripeRange {
+            extent_range: StripeRange {
                 stripe_id,
                 parity_digest: segment.stripe_row.digests[TOTAL_SHARDS - 1],
                 start: offset,
@@ -573,7 +573,11 @@ impl ObjectReader {
                 Ok(chunks) => chunks,
                 // The data may have moved since the fetch was planned, and a renewed read ticket
                 // does not protect the old location. Look up the segments again and retry.
-                Err(_) if self.version_pin.should_retry_fetch(self.delivered_offset) => {
+                Err(_)
+                    if self
+                        .version_pin
+                        .try_claim_fetch_retry(self.delivered_offset) =>
+                {
                     (self.fetch_offset, self.buffer) =
                         (self.delivered_offset, ReadBuffer::default());
                     self.segments.clear();
@@ -651,13 +655,7 @@ impl ObjectReader {
         }
         let range = step.stored_range.clone();
         let Some(shared_read) = single_flight
-            .start_read(
-                state,
-                self.memory_account,
-                &segment.stripe_row,
-                range,
-                may_wait,
-            )
+            .start_read(state, self.user_flow, &segment.stripe_row, range, may_wait)
             .await?
         else {
             return Ok(false);

@@ -83,14 +83,14 @@ impl LatencyTracker {
 fn bucket_index(latency: Duration) -> usize {
     let micros = (latency.as_micros() as u64).max(4);
     let octave = micros.ilog2();
-    let quarter = (micros >> (octave - 2)) & 3;
-    ((octave - 2) as usize * 4 + quarter as usize).min(BUCKET_COUNT - 1)
+    let quarter_in_octave = (micros >> (octave - 2)) & 3;
+    ((octave - 2) as usize * 4 + quarter_in_octave as usize).min(BUCKET_COUNT - 1)
 }
 
 /// Returns a bucket's exclusive upper bound.
 fn bucket_upper_bound(index: usize) -> Duration {
-    let (octave, quarter) = (index / 4, index as u64 % 4);
-    Duration::from_micros((5 + quarter) << octave)
+    let (octave, quarter_in_octave) = (index / 4, index as u64 % 4);
+    Duration::from_micros((5 + quarter_in_octave) << octave)
 }
 
 #[cfg(test)]

@@ -111,9 +111,10 @@ impl MemoryAllocator {
     /// Like `take_for_user`, but for the gateway's own work and for work that serves several users.
     pub(crate) async fn take_for_gateway(
         &self,
-        lengths: &[usize],
+        buffer_lengths: &[usize],
     ) -> Result<Vec<Buffer>, MemoryExhausted> {
-        self.take_for_user(UserFlow::default(), lengths).await
+        self.take_for_user(UserFlow::default(), buffer_lengths)
+            .await
     }
 
     /// Waits for one buffer of each length. `user_flow` identifies the user for fair queueing.
@@ -123,17 +124,17 @@ impl MemoryAllocator {
     pub(crate) async fn take_for_user(
         &self,
         user_flow: UserFlow,
-        lengths: &[usize],
+        buffer_lengths: &[usize],
     ) -> Result<Vec<Buffer>, MemoryExhausted> {
-        if let Some(buffers) = self.try_take(lengths) {
+        if let Some(buffers) = self.try_take(buffer_lengths) {
             return Ok(buffers);
         }
         let allocation_future = async {
-            let total_bytes = lengths.iter().sum();
-            let _turn = self.allocation_lock.take(user_flow, total_bytes).await;
+            let total_bytes = buffer_lengths.iter().sum();
+            let _turn = self.allocation_lock.lock(user_flow, total_bytes).await;
             self.evict_until_free(total_bytes);
-            let mut buffers = Vec::with_capacity(lengths.len());
-            for length in lengths {
+            let mut buffers = Vec::with_capacity(buffer_lengths.len());
+            for length in buffer_lengths {
                 buffers.push(self.allocate_buffer(*length).await?);
             }
             Ok(buffers)
@@ -194,8 +195,8 @@ impl MemoryAllocator {
 
     /// Takes one buffer of each length without waiting. Returns `None` if memory is short or other
     /// requests are waiting for it.
-    pub(crate) fn try_take(&self, lengths: &[usize]) -> Option<Vec<Buffer>> {
-        lengths
+    pub(crate) fn try_take(&self, buffer_lengths: &[usize]) -> Option<Vec<Buffer>> {
+        buffer_lengths
             .iter()
             .map(|length| self.pool.try_lease(*length))
             .collect()
@@ -342,7 +343,7 @@ mod tests {
     use futures::FutureExt as _;
     use tenfour_rdma::{ClusterKey, Domain, DomainConfig, Provider};
 
-    fn test_memory(bytes: usize) -> MemoryAllocator {
+    fn test_allocator(bytes: usize) -> MemoryAllocator {
         let config = DomainConfig::new(Provider::Shm, "memory-test", ClusterKey::generate(), bytes);
         MemoryAllocator::new(
             Domain::open(config).unwrap().pool().clone(),
@@ -352,19 +353,19 @@ mod tests {
 
     #[tokio::test]
     async fn allocation_is_atomic_and_fifo() {
-        let memory = test_memory(16 << 20);
-        let spare_bytes = memory.pool.capacity_bytes() - memory.pool.free_bytes();
+        let allocator = test_allocator(16 << 20);
+        let spare_bytes = allocator.pool.capacity_bytes() - allocator.pool.free_bytes();
         let large_bytes = 12 << 20;
         assert!(spare_bytes < 3 << 20);
-        let held_buffers = memory.take_for_gateway(&[large_bytes]).await.unwrap();
-        assert!(memory.try_take(&[1 << 20, 1 << 20, 1 << 20]).is_none());
+        let held_buffers = allocator.take_for_gateway(&[large_bytes]).await.unwrap();
+        assert!(allocator.try_take(&[1 << 20, 1 << 20, 1 << 20]).is_none());
         assert_eq!(
-            memory.pool.free_bytes(),
+            allocator.pool.free_bytes(),
             (16 << 20) - spare_bytes - large_bytes,
             "a failed allocation should keep no memory"
         );
-        let mut first_request = pin!(memory.take_for_gateway(&[8 << 20, 1 << 20]));
-        let mut second_request = pin!(memory.take_for_gateway(&[1 << 20]));
+        let mut first_request = pin!(allocator.take_for_gateway(&[8 << 20, 1 << 20]));
+        let mut second_request = pin!(allocator.take_for_gateway(&[1 << 20]));
         assert!(first_request.as_mut().now_or_never().is_none());
         assert!(
             second_request.as_mut().now_or_never().is_none(),
@@ -379,44 +380,55 @@ mod tests {
         assert_eq!(first_buffers.len(), 2);
         assert_eq!(second_request.await.unwrap().len(), 1);
         assert_eq!(
-            memory.take_for_gateway(&[8 << 20]).await.err(),
+            allocator.take_for_gateway(&[8 << 20]).await.err(),
             Some(MemoryExhausted)
         );
     }
 
     #[tokio::test]
     async fn memory_lent_to_clients_is_bounded() {
-        let memory = test_memory(16 << 20);
+        let allocator = test_allocator(16 << 20);
         let chunk = Bytes::from(vec![7; 1 << 20]);
-        let mut lent_chunks: Vec<_> = std::iter::from_fn(|| memory.try_lend(&chunk)).collect();
+        let mut lent_chunks: Vec<_> = std::iter::from_fn(|| allocator.try_lend(&chunk)).collect();
         assert_eq!(lent_chunks.len(), 4);
         assert_eq!(lent_chunks.pop().unwrap(), chunk);
-        assert!(memory.try_lend(&chunk).is_some());
+        assert!(allocator.try_lend(&chunk).is_some());
     }
 
     #[tokio::test]
     async fn spare_returns_when_last_slice_is_dropped() {
-        let memory = test_memory(16 << 20);
-        let rest_of_pool = memory
-            .take_for_gateway(&[12 << 20, memory.pool.free_bytes() - (12 << 20)])
+        let allocator = test_allocator(16 << 20);
+        let rest_of_pool = allocator
+            .take_for_gateway(&[12 << 20, allocator.pool.free_bytes() - (12 << 20)])
             .await
             .unwrap();
-        drop(memory.acquire_record_buffer(100).await);
-        let (guard, slice) = memory.acquire_record_buffer(100).await.freeze(10).unwrap();
+        drop(allocator.acquire_record_buffer(100).await);
+        let (guard, slice) = allocator
+            .acquire_record_buffer(100)
+            .await
+            .freeze(10)
+            .unwrap();
         drop(guard);
         assert!(
-            timeout(Duration::from_millis(30), memory.acquire_record_buffer(100))
-                .await
-                .is_err()
+            timeout(
+                Duration::from_millis(30),
+                allocator.acquire_record_buffer(100)
+            )
+            .await
+            .is_err()
         );
         drop(slice);
-        let mut spare = timeout(Duration::from_secs(1), memory.acquire_record_buffer(100))
+        let mut spare = timeout(Duration::from_secs(1), allocator.acquire_record_buffer(100))
             .await
             .unwrap();
         assert_eq!(spare.as_mut_slice().len(), RECORD_BYTES_MAX);
         drop(rest_of_pool);
         assert_eq!(
-            memory.acquire_record_buffer(100).await.as_mut_slice().len(),
+            allocator
+                .acquire_record_buffer(100)
+                .await
+                .as_mut_slice()
+                .len(),
             100,
             "the pool should be preferred over spares"
         );

@@ -192,28 +192,32 @@ impl Packer {
     /// Queues a small object to be written in a stripe of its metadata group.
     pub(crate) fn write(
         self: &Arc<Self>,
-        group: MetaGroupId,
+        group_id: MetaGroupId,
         small_object: SmallObject,
     ) -> PackHandle {
         let (pending_object, handle) = new_pending_object(small_object);
-        self.add_pending_objects(group, vec![pending_object]);
+        self.add_pending_objects(group_id, vec![pending_object]);
         handle
     }
 
     /// Queues several small objects to be written in the same stripe of their metadata group.
     pub(crate) fn enqueue_together(
         self: &Arc<Self>,
-        group: MetaGroupId,
+        group_id: MetaGroupId,
         objects: Vec<SmallObject>,
     ) -> Vec<PackHandle> {
         let (pending_objects, handles) = objects.into_iter().map(new_pending_object).unzip();
-        self.add_pending_objects(group, pending_objects);
+        self.add_pending_objects(group_id, pending_objects);
         handles
     }
 
-    fn add_pending_objects(self: &Arc<Self>, group: MetaGroupId, new_objects: Vec<PendingObject>) {
+    fn add_pending_objects(
+        self: &Arc<Self>,
+        group_id: MetaGroupId,
+        new_objects: Vec<PendingObject>,
+    ) {
         let mut state = self.state.lock();
-        let group_objects = state.pending_by_group.entry(group).or_default();
+        let group_objects = state.pending_by_group.entry(group_id).or_default();
         group_objects.extend(new_objects);
         if fills_stripe(
             group_objects
@@ -334,19 +338,19 @@ async fn write_batch((batch, pending_by_group): ReadyBatch) {
         .into_iter()
         .filter(|(_, objects)| !objects.is_empty());
     let first_group = non_empty_groups.next();
-    for (group, objects) in non_empty_groups {
+    for (group_id, objects) in non_empty_groups {
         let batch = batch.clone();
-        tokio::spawn(async move { batch.write_metadata_group_objects(group, objects).await });
+        tokio::spawn(async move { batch.write_metadata_group_objects(group_id, objects).await });
     }
-    if let Some((group, objects)) = first_group {
-        batch.write_metadata_group_objects(group, objects).await;
+    if let Some((group_id, objects)) = first_group {
+        batch.write_metadata_group_objects(group_id, objects).await;
     }
 }
 
 impl StripeBatch {
     async fn write_metadata_group_objects(
         self: &Arc<Self>,
-        group: MetaGroupId,
+        group_id: MetaGroupId,
         objects: Vec<PendingObject>,
     ) {
         // Several requests share this write. Record it only in the trace of the first request that
@@ -358,7 +362,7 @@ impl StripeBatch {
         let allowed_shapes = gateway_state.metadata.map().allowed_shapes();
         let writes = split_to_fit(objects, *allowed_shapes.end())
             .into_iter()
-            .map(|objects| write_stripe(self, group, &allowed_shapes, objects));
+            .map(|objects| write_stripe(self, group_id, &allowed_shapes, objects));
         let write_future = gateway_state.counters.pack.time_future(join_all(writes));
         trace::scope(trace, write_future).await;
     }
@@ -368,12 +372,12 @@ impl Drop for StripeBatch {
     fn drop(&mut self) {
         let packer = &self.packer;
         let mut state = packer.state.lock();
-        let pending_count = count_objects(&state.pending_by_group);
+        let pending_object_count = count_objects(&state.pending_by_group);
         state.timer.finish_batch(
             self.batch_number,
             self.started_at,
             self.object_count,
-            pending_count,
+            pending_object_count,
             Instant::now(),
         );
         if state.is_write_scheduled {
@@ -405,12 +409,12 @@ fn split_to_fit(objects: Vec<PendingObject>, shape: Shape) -> Vec<Vec<PendingObj
 /// Writes one stripe, and sends the result to each object's request.
 async fn write_stripe(
     batch: &Arc<StripeBatch>,
-    group: MetaGroupId,
+    group_id: MetaGroupId,
     allowed_shapes: &RangeInclusive<Shape>,
     objects: Vec<PendingObject>,
 ) {
     let gateway_state = &*batch.packer.gateway_state;
-    let stripe_ticket = gateway_state.lease.load().allocate_stripe(group);
+    let stripe_ticket = gateway_state.lease.load().allocate_stripe(group_id);
     let (small_objects, result_senders): (Vec<_>, Vec<_>) = objects
         .into_iter()
         .map(|pending_object| (pending_object.small_object, pending_object.result_sender))
@@ -439,7 +443,7 @@ async fn write_stripe(
             }
             for ((result_sender, range), plaintext_length) in result_senders
                 .into_iter()
-                .zip(layout.ranges)
+                .zip(layout.object_ranges)
                 .zip(plaintext_lengths)
             {
                 let extent = Extent {
@@ -477,7 +481,7 @@ fn fill_stripe(
     objects: &[SmallObject],
 ) -> Option<StripeBuilder> {
     let mut builder = StripeBuilder::new(buffers, layout.geometry)?;
-    let mut sorted_objects: Vec<_> = layout.ranges.iter().zip(objects).collect();
+    let mut sorted_objects: Vec<_> = layout.object_ranges.iter().zip(objects).collect();
     sorted_objects.sort_unstable_by_key(|(range, _)| range.start);
     for (range, small_object) in sorted_objects {
         builder.pad_to(range.start);

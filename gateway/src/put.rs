@@ -81,13 +81,13 @@ impl Gateway {
         // 0. Authorize against this gateway's cached configuration. The commit (step 7) is rejected
         //    if that configuration was stale. A crash here leaves nothing.
         let authorization = self.authorize(authorizer).await?;
-        let group = self
+        let group_id = self
             .metadata()
             .group_of(authorization.bucket.id, destination.key());
 
         let (body_summary, durable_data) = self
             .write_stripes(
-                group,
+                group_id,
                 UserFlow::for_account(authorizer.fair_queue_name()),
                 source,
             )
@@ -108,11 +108,11 @@ impl Gateway {
     }
 
     /// Runs steps 1 to 6, which write the data durably to stripes without committing them. The
-    /// stripes belong to the metadata group `group`. `user_flow` identifies the user, so that waits
+    /// stripes belong to the metadata group `group_id`. `user_flow` identifies the user, so that waits
     /// for memory are fair among users.
     pub(crate) async fn write_stripes(
         &self,
-        group: MetaGroupId,
+        group_id: MetaGroupId,
         user_flow: UserFlow,
         source: &mut dyn ObjectSource,
     ) -> Result<(BodySummary, DurableData), WriteError> {
@@ -124,7 +124,9 @@ impl Gateway {
                 .reserve_object_buffer(source.size(), data_key.as_ref())
                 .await?
         {
-            return self.write_small(group, source, small_object).await;
+            return self
+                .write_small_object(group_id, source, small_object)
+                .await;
         }
         let metadata_lease = self.lease();
 
@@ -153,7 +155,7 @@ impl Gateway {
             // 1. Allocate a stripe id under the gateway's metadata lease, and memory for one
             //    stripe. A crash leaves only an unused id. Ending the lease is all the cleanup that
             //    it needs.
-            let stripe_ticket = metadata_lease.allocate_stripe(group);
+            let stripe_ticket = metadata_lease.allocate_stripe(group_id);
             let stripe_id = stripe_ticket.id();
             let buffers = acquire_stripe_memory(
                 gateway_state,
@@ -274,7 +276,7 @@ impl Gateway {
         // Whether the bucket is versioned, according to the configuration of the last commit
         // attempt.
         let is_versioned = AtomicBool::new(false);
-        let make_command = |bucket: &AuthorizedBucket, command_id: CommandId| {
+        let build_command = |bucket: &AuthorizedBucket, command_id: CommandId| {
             is_versioned.store(bucket.is_versioned(), Ordering::Relaxed);
             build_commit_command(
                 destination,
@@ -292,7 +294,7 @@ impl Gateway {
                 destination.key(),
                 Some(bucket_id),
                 stripe_tickets,
-                make_command,
+                build_command,
             )
             .await;
         let (version_command_id, commit_success) = commit_result.map_err(to_write_error)?;
@@ -393,7 +395,7 @@ async fn write_stripe(
     hash_submitter: Option<StripeSubmitter>,
 ) -> Result<WrittenStripe, FanoutError> {
     let mut pending_hash = None;
-    let on_started = |stripe: &AddressedStripe| {
+    let on_buffers_final = |stripe: &AddressedStripe| {
         pending_hash = hash_submitter.map(|submitter| submitter.submit(stripe_number, stripe));
     };
     let write_future = gateway_state
@@ -402,7 +404,7 @@ async fn write_stripe(
         .time_future(write_stripe_shards(
             gateway_state,
             encoded_stripe,
-            on_started,
+            on_buffers_final,
         ));
     let durable_stripe = trace::with_span("write stripe", write_future).await?;
     failpoints::trigger(failpoints::DURABLE);
@@ -453,7 +455,7 @@ impl WrittenStripes {
         {
             durable_data.transports.extend(durable_stripe.transports());
             let stripe_row = durable_stripe.into_row();
-            let bytes = if is_encrypted {
+            let extent_bytes = if is_encrypted {
                 plaintext_bytes(stripe_row.data_bytes as usize) as u32
             } else {
                 stripe_row.data_bytes
@@ -461,7 +463,7 @@ impl WrittenStripes {
             durable_data.extents.push(Extent {
                 stripe: stripe_row.id,
                 offset: 0,
-                bytes,
+                bytes: extent_bytes,
             });
             durable_data.stripe_rows.push(stripe_row);
             durable_data.stripe_tickets.push(stripe_ticket);
@@ -555,7 +557,7 @@ fn build_commit_command(
         }
         WriteDestination::Part {
             key,
-            upload_id,
+            upload_id: upload,
             part_number,
         } => {
             let part = Part {
@@ -570,7 +572,7 @@ fn build_commit_command(
             IndexCommand::PutPart {
                 bucket: bucket.id,
                 key,
-                upload: upload_id,
+                upload,
                 part,
                 stripes: stripe_rows,
             }

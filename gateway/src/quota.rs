@@ -46,11 +46,11 @@ fn may_have_storage_quota(config: &Config, bucket_name: Option<&BucketName>) -> 
         })
 }
 
-fn owner_quota_from_config(config: &Config, owner_name: &str) -> Quota {
+fn owner_quota_from_config(config: &Config, owner_access_key: &str) -> Quota {
     let document = config
         .identities
         .documents
-        .get(&Quota::user_document_name(owner_name));
+        .get(&Quota::user_document_name(owner_access_key));
     document.map(|text| Quota::parse(text)).unwrap_or_default()
 }
 
@@ -405,7 +405,7 @@ fn quota_exceeded_error(
             format!("The quota of {owner}, who owns the bucket {},", bucket.name)
         }
     };
-    let (limit, unit, current_usage, extra_usage) =
+    let (limit, unit, used_amount, requested_amount) =
         if exceeds_limit(quota.max_bytes, current_usage.bytes, extra_usage.bytes) {
             (
                 quota.max_bytes,
@@ -422,7 +422,7 @@ fn quota_exceeded_error(
             )
         };
     AccessError::QuotaExceeded(format!(
-        "{quota_description} is {} {unit}: {current_usage} are in use, and this request needs {extra_usage} more. Delete \
+        "{quota_description} is {} {unit}: {used_amount} are in use, and this request needs {requested_amount} more. Delete \
          objects, or ask an administrator to raise the quota.",
         limit.unwrap_or(0)
     ))

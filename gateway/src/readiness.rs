@@ -47,7 +47,7 @@ impl ReadinessChecker {
         nodes: &NodeRegistry,
     ) -> Result<(), NotReady> {
         if self.is_draining() {
-            return Err(NotReady::Stopping);
+            return Err(NotReady::ShuttingDown);
         }
         let mut last_result = self.last_result.lock().await;
         if let Some((checked_at, cached_result)) = &*last_result
@@ -122,8 +122,8 @@ fn check_enough_shards_reachable(map: &ClusterMap, health: &HealthView) -> Resul
     if map.groups.is_empty() {
         return Err(NotReady::NoPlacementGroups);
     }
-    let is_shard_reachable = |shard_location: &&Slot| {
-        let mut disks = std::iter::once(&shard_location.disk).chain(&shard_location.sources);
+    let is_shard_reachable = |slot: &&Slot| {
+        let mut disks = std::iter::once(&slot.disk).chain(&slot.sources);
         disks.any(|disk| {
             map.node_of(*disk)
                 .is_some_and(|node| health.is_connected_or_dormant(node))
@@ -131,8 +131,8 @@ fn check_enough_shards_reachable(map: &ClusterMap, health: &HealthView) -> Resul
     };
     let shape = map.shape();
     if map.groups.iter().any(|placement_group| {
-        let shard_locations = shape.shards().map(|index| placement_group.slot(index));
-        shard_locations.filter(is_shard_reachable).count() >= shape.data_shard_count()
+        let slots = shape.shards().map(|index| placement_group.slot(index));
+        slots.filter(is_shard_reachable).count() >= shape.data_shard_count()
     }) {
         return Ok(());
     }

@@ -183,13 +183,13 @@ impl StripeBuilder {
             let filled_in_payload = payload.len().min(self.filled_bytes - received_data.len());
             received_data.extend_from_slice(payload.get(..filled_in_payload)?);
         }
-        let mut truncated_stripe = Self {
+        let mut shrunk_stripe = Self {
             geometry,
             filled_bytes: 0,
             ..self
         };
-        truncated_stripe.append(&received_data);
-        Some(truncated_stripe)
+        shrunk_stripe.append(&received_data);
+        Some(shrunk_stripe)
     }
 
     pub(crate) fn is_full(&self) -> bool {
@@ -423,8 +423,8 @@ mod tests {
         );
         let domain = Domain::open(config).unwrap();
         let geometry = StripeGeometry::new(data_bytes).unwrap();
-        let allocate_buffer = |bytes: &usize| {
-            let mut buffer = domain.pool().try_lease(*bytes).unwrap();
+        let allocate_buffer = |buffer_bytes: &usize| {
+            let mut buffer = domain.pool().try_lease(*buffer_bytes).unwrap();
             buffer.fill(0xa5);
             buffer
         };
@@ -544,7 +544,7 @@ mod tests {
     }
 
     #[test]
-    fn truncated_stripe_equals_stripe_built_at_that_size() {
+    fn shrunk_stripe_equals_stripe_built_at_that_size() {
         let config = DomainConfig::new(Provider::Shm, "cut-test", ClusterKey::generate(), 32 << 20);
         let domain = Domain::open(config).unwrap();
         let new_builder = |data_bytes| empty_builder(&domain, data_bytes);
@@ -552,14 +552,14 @@ mod tests {
             let bytes: Vec<u8> = (0..data_bytes)
                 .map(|offset| (offset * 7 % 251) as u8)
                 .collect();
-            let (mut exact_size_stripe, mut truncated_stripe) =
+            let (mut exact_size_stripe, mut shrunk_stripe) =
                 (new_builder(data_bytes), new_builder(10 << 20));
             exact_size_stripe.append(&bytes);
-            truncated_stripe.append(&bytes);
-            let truncated_stripe = truncated_stripe.shrink_to_filled().unwrap();
-            assert!(truncated_stripe.is_full());
-            let [exact_size_stripe, truncated_stripe] =
-                [exact_size_stripe, truncated_stripe].map(|builder| {
+            shrunk_stripe.append(&bytes);
+            let shrunk_stripe = shrunk_stripe.shrink_to_filled().unwrap();
+            assert!(shrunk_stripe.is_full());
+            let [exact_size_stripe, shrunk_stripe] =
+                [exact_size_stripe, shrunk_stripe].map(|builder| {
                     let encoded_stripe = builder
                         .encode(STRIPE_ID, &*tenfour_erasure::best_codec())
                         .unwrap();
@@ -567,11 +567,11 @@ mod tests {
                         .write_headers(&std::array::from_fn(|index| DiskId(index as u32)), Epoch(9))
                         .unwrap()
                 });
-            assert_eq!(truncated_stripe.data_bytes() as usize, data_bytes);
+            assert_eq!(shrunk_stripe.data_bytes() as usize, data_bytes);
             for index in ShardIndex::all() {
                 assert!(
                     exact_size_stripe.record(index).unwrap()[..]
-                        == truncated_stripe.record(index).unwrap()[..],
+                        == shrunk_stripe.record(index).unwrap()[..],
                     "{index}"
                 );
             }

@@ -66,7 +66,7 @@ impl<D: Device> DeviceCodec<D> {
     /// Whether these bytes lie in host memory that is registered with the device. The device reads
     /// such memory directly, without a copy into a staging buffer.
     pub(crate) fn is_registered(&self, bytes: &[u8]) -> bool {
-        self.engine.registrations().find(bytes).is_some()
+        self.engine.registrations().find_slice(bytes).is_some()
     }
 
     /// Submits a stripe to the device, or returns `None` if no slot is free or the device is
@@ -78,14 +78,14 @@ impl<D: Device> DeviceCodec<D> {
     ) -> Option<PendingJob<D::Slot>> {
         let Some(mut slot) = self.engine.take_slot() else {
             self.counters
-                .declined_stripes
+                .gpu_unavailable_stripes
                 .fetch_add(1, Ordering::Relaxed);
             return None;
         };
         let shard_bytes = shard_at_index(operation.sources[0]).len();
-        let mut input_locations = [InputLocation::Staged; DATA_SHARDS];
+        let mut source_locations = [InputLocation::Staged; DATA_SHARDS];
         let staging_buffers = slot.inputs().chunks_exact_mut(shard_bytes);
-        for ((input_location, staging_buffer), source_index) in input_locations
+        for ((source_location, staging_buffer), source_index) in source_locations
             .iter_mut()
             .zip(staging_buffers)
             .zip(operation.sources)
@@ -93,10 +93,10 @@ impl<D: Device> DeviceCodec<D> {
             match self
                 .engine
                 .registrations()
-                .find(shard_at_index(source_index))
+                .find_slice(shard_at_index(source_index))
             {
                 Some(registered_slice) => {
-                    *input_location = InputLocation::Registered(registered_slice);
+                    *source_location = InputLocation::Registered(registered_slice);
                 }
                 None => staging_buffer.copy_from_slice(shard_at_index(source_index)),
             }
@@ -104,7 +104,7 @@ impl<D: Device> DeviceCodec<D> {
         Some(self.engine.submit(StripeJob {
             work: operation,
             shard_bytes,
-            input_locations,
+            source_locations,
             slot,
         }))
     }
@@ -124,7 +124,7 @@ impl<D: Device> DeviceCodec<D> {
     ) -> bool {
         let Some(job) = self.engine.wait(pending_job) else {
             self.counters
-                .cpu_fallback_stripes
+                .gpu_failed_stripes
                 .fetch_add(1, Ordering::Relaxed);
             return false;
         };
@@ -148,7 +148,7 @@ impl<D: Device> DeviceCodec<D> {
                 shard_bytes,
             });
             self.counters
-                .cpu_fallback_stripes
+                .gpu_failed_stripes
                 .fetch_add(1, Ordering::Relaxed);
         }
         self.engine.release_slot(job.slot);
@@ -157,7 +157,7 @@ impl<D: Device> DeviceCodec<D> {
 }
 
 /// Whether `shard_bytes` is a valid shard size that fits in a slot, and all `shard_lengths` equal it.
-fn fits_in_slot(shard_bytes: usize, shard_lengths: impl IntoIterator<Item = usize>) -> bool {
+fn shards_fit_in_slot(shard_bytes: usize, shard_lengths: impl IntoIterator<Item = usize>) -> bool {
     (1..=SHARD_BYTES_MAX).contains(&shard_bytes)
         && shard_bytes.is_multiple_of(SHARD_ALIGN_BYTES)
         && shard_lengths
@@ -179,7 +179,7 @@ fn plan_rebuild(
             && !requested_indices[..position].contains(index)
     };
     let is_well_formed = present_shard_lengths().count() >= DATA_SHARDS
-        && fits_in_slot(
+        && shards_fit_in_slot(
             shard_bytes,
             present_shard_lengths().chain(rebuild_buffers.iter().map(|(_, buffer)| buffer.len())),
         )
@@ -218,7 +218,7 @@ impl<D: Device> Codec for DeviceCodec<D> {
             .iter()
             .map(|shard| shard.len())
             .chain(parity.iter().map(|shard| shard.len()));
-        let submission = match fits_in_slot(data[0].len(), shard_lengths) {
+        let submission = match shards_fit_in_slot(data[0].len(), shard_lengths) {
             true => self.try_submit(StripeOperation::encode(), |shard_index| data[shard_index]),
             false => None,
         };
@@ -232,8 +232,8 @@ impl<D: Device> Codec for DeviceCodec<D> {
             .unzip();
         let mut data_checksums = data_checksums.into_iter().flatten();
         let data_lines = data.map(|shard| fold_shard(shard, data_checksums.next()));
-        let mut expected_output_lines = [[0; SHARD_ALIGN_BYTES]; PARITY_SHARDS];
-        let mut expected_line_slices = expected_output_lines.each_mut().map(|line| &mut line[..]);
+        let mut expected_lines = [[0; SHARD_ALIGN_BYTES]; PARITY_SHARDS];
+        let mut expected_line_slices = expected_lines.each_mut().map(|line| &mut line[..]);
         self.cpu_codec.encode(
             &data_lines.each_ref().map(|line| &line[..]),
             &mut expected_line_slices,
@@ -243,7 +243,7 @@ impl<D: Device> Codec for DeviceCodec<D> {
         if self.wait_and_copy_verified(
             &pending_job,
             output_buffers,
-            &expected_output_lines,
+            &expected_lines,
             parity_checksums,
         ) {
             return Ok(());
@@ -270,9 +270,9 @@ impl<D: Device> Codec for DeviceCodec<D> {
             source_lines[source_index] =
                 present_shards[source_index].map(|shard| fold_shard(shard, None));
         }
-        let mut expected_output_lines = vec![[0; SHARD_ALIGN_BYTES]; rebuild_buffers.len()];
-        let requests_with_lines = rebuild_buffers.iter().zip(&mut expected_output_lines);
-        let mut line_rebuild_buffers: Vec<(usize, &mut [u8])> = requests_with_lines
+        let mut expected_lines = vec![[0; SHARD_ALIGN_BYTES]; rebuild_buffers.len()];
+        let buffers_with_lines = rebuild_buffers.iter().zip(&mut expected_lines);
+        let mut line_rebuild_buffers: Vec<(usize, &mut [u8])> = buffers_with_lines
             .map(|((index, _), line)| (*index, &mut line[..]))
             .collect();
         self.cpu_codec.reconstruct(
@@ -282,7 +282,7 @@ impl<D: Device> Codec for DeviceCodec<D> {
             &mut line_rebuild_buffers,
         )?;
         let output_buffers = rebuild_buffers.iter_mut().map(|(_, buffer)| &mut **buffer);
-        if self.wait_and_copy_verified(&pending_job, output_buffers, &expected_output_lines, None) {
+        if self.wait_and_copy_verified(&pending_job, output_buffers, &expected_lines, None) {
             return Ok(());
         }
         self.cpu_codec.reconstruct(present_shards, rebuild_buffers)

@@ -11,10 +11,10 @@ pub(crate) struct OffloadCounters {
     /// Data bytes in the stripes that the device processed.
     pub(crate) bytes: AtomicU64,
     /// Stripes that ran on the CPU because the device was disabled or had no free stripe buffer.
-    pub(crate) declined_stripes: AtomicU64,
+    pub(crate) gpu_unavailable_stripes: AtomicU64,
     /// Stripes that were submitted to the device, but had to be redone on the CPU because the
     /// device failed.
-    pub(crate) cpu_fallback_stripes: AtomicU64,
+    pub(crate) gpu_failed_stripes: AtomicU64,
     /// Stripes that were sent straight to the CPU, without trying the device.
     pub(crate) direct_cpu_stripes: AtomicU64,
 }
@@ -26,8 +26,8 @@ impl OffloadCounters {
         [
             ("gpu_stripes", value_of(&self.stripes)),
             ("gpu_bytes", value_of(&self.bytes)),
-            ("gpu_declined", value_of(&self.declined_stripes)),
-            ("gpu_taken_over", value_of(&self.cpu_fallback_stripes)),
+            ("gpu_declined", value_of(&self.gpu_unavailable_stripes)),
+            ("gpu_taken_over", value_of(&self.gpu_failed_stripes)),
             ("gpu_not_chosen", value_of(&self.direct_cpu_stripes)),
         ]
     }

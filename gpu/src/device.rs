@@ -67,7 +67,7 @@ pub(crate) trait Slot: Send + Debug + 'static {
 pub(crate) struct StripeJob<S> {
     pub(crate) work: StripeOperation,
     pub(crate) shard_bytes: usize,
-    pub(crate) input_locations: [InputLocation; DATA_SHARDS],
+    pub(crate) source_locations: [InputLocation; DATA_SHARDS],
     pub(crate) slot: S,
 }
 

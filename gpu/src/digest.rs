@@ -19,7 +19,7 @@ pub(crate) const SUBTREE_LEVELS: u32 = 8;
 pub(crate) const SUBTREE_BYTES: usize = blake3::CHUNK_LEN << SUBTREE_LEVELS;
 
 /// Returns the number of subtrees that the device hashes, which is all of them except the last.
-pub(crate) fn subtree_count(input_bytes: usize) -> usize {
+pub(crate) fn device_subtree_count(input_bytes: usize) -> usize {
     input_bytes.saturating_sub(1) / SUBTREE_BYTES
 }
 
@@ -78,10 +78,15 @@ mod tests {
         let bytes: Vec<u8> = (0..9 * SUBTREE_BYTES + 1)
             .map(|index| ((index * 31) >> 3) as u8)
             .collect();
-        for length in (0..=9).flat_map(|count| [count * SUBTREE_BYTES, count * SUBTREE_BYTES + 1]) {
+        for length in (0..=9).flat_map(|full_subtree_count| {
+            [
+                full_subtree_count * SUBTREE_BYTES,
+                full_subtree_count * SUBTREE_BYTES + 1,
+            ]
+        }) {
             let bytes = &bytes[..length];
             let (device_subtrees, last_subtree) =
-                bytes.split_at(subtree_count(length) * SUBTREE_BYTES);
+                bytes.split_at(device_subtree_count(length) * SUBTREE_BYTES);
             let subtree_chaining_value = |(subtree_index, subtree)| {
                 blake3::Hasher::new()
                     .set_input_offset((subtree_index * SUBTREE_BYTES) as u64)

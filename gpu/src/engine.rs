@@ -34,7 +34,7 @@ pub(crate) const SLOT_COUNT: usize = 8;
 /// milliseconds.
 pub(crate) const BATCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Polling interval for running batches.
-const POLL_INTERVAL: Duration = Duration::from_micros(20);
+const BATCH_POLL_INTERVAL: Duration = Duration::from_micros(20);
 
 /// A device and the thread that drives it.
 pub(crate) struct DeviceEngine<D: Device> {
@@ -44,14 +44,14 @@ pub(crate) struct DeviceEngine<D: Device> {
 }
 
 struct SharedEngineState<S> {
-    state: Mutex<QueueState<S>>,
+    queue_state: Mutex<QueueState<S>>,
     state_changed: Condvar,
     batch_timeout: Duration,
     launched_batch_count: AtomicU64,
 }
 
 struct QueueState<S> {
-    queue: VecDeque<QueuedJob<S>>,
+    queued_jobs: VecDeque<QueuedJob<S>>,
     free_slots: Vec<S>,
     disable_reason: Option<DeviceError>,
     is_stopping: bool,
@@ -74,8 +74,8 @@ impl<D: Device> DeviceEngine<D> {
         open_timeout: Duration,
     ) -> Result<Self, DeviceError> {
         let shared = Arc::new(SharedEngineState {
-            state: Mutex::new(QueueState {
-                queue: VecDeque::new(),
+            queue_state: Mutex::new(QueueState {
+                queued_jobs: VecDeque::new(),
                 free_slots: Vec::new(),
                 disable_reason: None,
                 is_stopping: false,
@@ -90,7 +90,7 @@ impl<D: Device> DeviceEngine<D> {
         {
             Err(error) => drop(open_tx.send(Err(error))),
             Ok((device, slots)) => {
-                thread_shared.state.lock().free_slots = slots;
+                thread_shared.queue_state.lock().free_slots = slots;
                 if open_tx
                     .send(Ok((device.name(), device.registrations())))
                     .is_err()
@@ -134,22 +134,22 @@ impl<D: Device> DeviceEngine<D> {
     }
 
     pub(crate) fn has_free_slot(&self) -> bool {
-        !self.shared.state.lock().free_slots.is_empty()
+        !self.shared.queue_state.lock().free_slots.is_empty()
     }
 
     /// Returns the error that disabled the device, if any.
     pub(crate) fn disable_reason(&self) -> Option<DeviceError> {
-        self.shared.state.lock().disable_reason.clone()
+        self.shared.queue_state.lock().disable_reason.clone()
     }
 
     /// Takes a free slot. Returns `None` if there is none, or if the device is disabled or shutting
     /// down.
     pub(crate) fn take_slot(&self) -> Option<D::Slot> {
-        let mut state = self.shared.state.lock();
-        if state.is_stopping {
+        let mut queue_state = self.shared.queue_state.lock();
+        if queue_state.is_stopping {
             None
         } else {
-            state.free_slots.pop()
+            queue_state.free_slots.pop()
         }
     }
 
@@ -159,11 +159,13 @@ impl<D: Device> DeviceEngine<D> {
 
     pub(crate) fn submit(&self, job: StripeJob<D::Slot>) -> PendingJob<D::Slot> {
         let (reply_tx, reply_rx) = sync_channel(1);
-        let mut state = self.shared.state.lock();
-        if state.disable_reason.is_some() {
+        let mut queue_state = self.shared.queue_state.lock();
+        if queue_state.disable_reason.is_some() {
             forget(job);
         } else {
-            state.queue.push_back(QueuedJob { job, reply_tx });
+            queue_state
+                .queued_jobs
+                .push_back(QueuedJob { job, reply_tx });
             self.shared.state_changed.notify_one();
         }
         PendingJob(reply_rx)
@@ -201,7 +203,7 @@ impl<D: Device> DeviceEngine<D> {
     /// Starts shutting down. The engine thread frees the device's resources once all slots have
     /// been released.
     pub(crate) fn shutdown(&self) {
-        self.shared.state.lock().is_stopping = true;
+        self.shared.queue_state.lock().is_stopping = true;
         self.shared.state_changed.notify_one();
     }
 
@@ -236,12 +238,12 @@ fn allocate_slots<D: Device>(mut device: D) -> Result<(D, Vec<D::Slot>), DeviceE
 
 impl<S> SharedEngineState<S> {
     fn release_slot(&self, slot: S) {
-        let mut state = self.state.lock();
-        if state.disable_reason.is_some() {
+        let mut queue_state = self.queue_state.lock();
+        if queue_state.disable_reason.is_some() {
             forget(slot);
         } else {
-            state.free_slots.push(slot);
-            if state.is_stopping {
+            queue_state.free_slots.push(slot);
+            if queue_state.is_stopping {
                 self.state_changed.notify_one();
             }
         }
@@ -250,20 +252,20 @@ impl<S> SharedEngineState<S> {
     /// Disables the device and records `reason`, unless the device is already disabled. Wakes the
     /// callers that are waiting for queued jobs. Leaks all queued and free slots.
     fn disable(&self, reason: DeviceError) {
-        let mut state = self.state.lock();
-        if state.disable_reason.is_some() {
+        let mut queue_state = self.queue_state.lock();
+        if queue_state.disable_reason.is_some() {
             return;
         }
         tracing::error!(
             %reason,
             "disabled the GPU after an error; encoding runs on the CPU until the next restart"
         );
-        state.disable_reason = Some(reason);
-        for QueuedJob { job, reply_tx } in state.queue.drain(..) {
+        queue_state.disable_reason = Some(reason);
+        for QueuedJob { job, reply_tx } in queue_state.queued_jobs.drain(..) {
             forget(job);
             drop(reply_tx);
         }
-        forget(std::mem::take(&mut state.free_slots));
+        forget(std::mem::take(&mut queue_state.free_slots));
         self.state_changed.notify_one();
     }
 }
@@ -283,8 +285,8 @@ struct EngineThread<D: Device> {
 
 impl<D: Device> EngineThread<D> {
     fn run(mut self) {
-        let Err(reason) = catch_driver_panic(|| self.run_loop()) else {
-            let slots = std::mem::take(&mut self.shared.state.lock().free_slots);
+        let Err(reason) = catch_driver_panic(|| self.process_jobs_until_shutdown()) else {
+            let slots = std::mem::take(&mut self.shared.queue_state.lock().free_slots);
             drop(slots);
             return self.device.registrations().clear();
         };
@@ -302,23 +304,23 @@ impl<D: Device> EngineThread<D> {
         forget(self.device);
     }
 
-    fn run_loop(&mut self) -> Result<(), DeviceError> {
+    fn process_jobs_until_shutdown(&mut self) -> Result<(), DeviceError> {
         loop {
             let made_progress = self.complete_batches()? | self.launch_batch()?;
-            let mut state = self.shared.state.lock();
-            if let Some(reason) = &state.disable_reason {
+            let mut queue_state = self.shared.queue_state.lock();
+            if let Some(reason) = &queue_state.disable_reason {
                 return Err(reason.clone());
             }
-            if state.is_stopping && state.free_slots.len() == SLOT_COUNT {
+            if queue_state.is_stopping && queue_state.free_slots.len() == SLOT_COUNT {
                 return Ok(());
             }
             let is_idle = self.lanes.iter().all(Option::is_none);
-            if is_idle && state.queue.is_empty() {
-                self.shared.state_changed.wait(&mut state);
+            if is_idle && queue_state.queued_jobs.is_empty() {
+                self.shared.state_changed.wait(&mut queue_state);
             } else if !made_progress {
                 self.shared
                     .state_changed
-                    .wait_for(&mut state, POLL_INTERVAL);
+                    .wait_for(&mut queue_state, BATCH_POLL_INTERVAL);
             }
         }
     }
@@ -362,7 +364,7 @@ impl<D: Device> EngineThread<D> {
         let Some(lane_index) = self.lanes.iter().position(Option::is_none) else {
             return Ok(false);
         };
-        let queued_jobs = std::mem::take(&mut self.shared.state.lock().queue);
+        let queued_jobs = std::mem::take(&mut self.shared.queue_state.lock().queued_jobs);
         if queued_jobs.is_empty() {
             return Ok(false);
         }

@@ -222,7 +222,7 @@ impl Gpu {
     /// the device.
     pub fn measure(&self) -> Result<Costs, DeviceError> {
         let mut costs = self.measure_costs(&mut vec![0xa5; MEASURED_STRIPE_BYTES_MAX])?;
-        let mut pinned_stripes = self.allocate_pinned(1)?;
+        let mut pinned_stripes = self.allocate_pinned_stripes(1)?;
         costs
             .0
             .extend(self.measure_costs(pinned_stripes.buffer_mut(0))?.0);
@@ -275,18 +275,18 @@ impl Gpu {
         shard_sizes: &[usize],
         duration: Duration,
     ) -> Result<Vec<BenchmarkResult>, DeviceError> {
-        let mut rows = Vec::new();
+        let mut results = Vec::new();
         for shard_bytes in shard_sizes.iter().copied() {
-            rows.extend(catch_driver_panic(|| {
+            results.extend(catch_driver_panic(|| {
                 self.bench_kernels(shard_bytes, duration)
             })?);
             if shard_bytes > SHARD_BYTES_MAX {
                 continue; // The shard does not fit in the engine's stripe buffers.
             }
-            let mut pinned_stripes = self.allocate_pinned(SLOT_COUNT)?;
+            let mut pinned_stripes = self.allocate_pinned_stripes(SLOT_COUNT)?;
             let mut pageable_stripes = vec![vec![0xa5; MEASURED_STRIPE_BYTES_MAX]; SLOT_COUNT];
             for caller_count in [1, SLOT_COUNT] {
-                let mut registered_buffers: Vec<&mut [u8]> =
+                let mut pinned_buffers: Vec<&mut [u8]> =
                     pinned_stripes.buffers_mut().take(caller_count).collect();
                 let mut pageable_buffers: Vec<&mut [u8]> = pageable_stripes
                     .iter_mut()
@@ -294,7 +294,7 @@ impl Gpu {
                     .map(|memory| &mut memory[..])
                     .collect();
                 for (memory_kind, buffers) in [
-                    ("registered", &mut registered_buffers),
+                    ("registered", &mut pinned_buffers),
                     ("host", &mut pageable_buffers),
                 ] {
                     for (operation_name, with_checksums) in
@@ -309,7 +309,7 @@ impl Gpu {
                             duration,
                         )
                         .map_err(measurement_error)?;
-                        rows.push(BenchmarkResult {
+                        results.push(BenchmarkResult {
                             op: operation_name,
                             shard_bytes,
                             residency: memory_kind,
@@ -321,7 +321,7 @@ impl Gpu {
                 }
             }
         }
-        Ok(rows)
+        Ok(results)
     }
 
     fn bench_kernels(
@@ -353,7 +353,7 @@ impl Gpu {
                 TOTAL_SHARDS,
             ),
         ];
-        let mut rows = Vec::new();
+        let mut results = Vec::new();
         for (operation_name, operation, accessed_shard_count) in operations {
             let Some(operation) = operation else { continue };
             let (launch_count, elapsed) =
@@ -362,23 +362,26 @@ impl Gpu {
                 })?;
             let gb_per_s =
                 measure::gb_per_s(launch_count * stripe_count as u64, shard_bytes, elapsed);
-            let bandwidth_fraction =
+            let copy_bandwidth_fraction =
                 gb_per_s * accessed_shard_count as f64 / DATA_SHARDS as f64 / copy_gb_per_s;
-            rows.push(BenchmarkResult {
+            results.push(BenchmarkResult {
                 op: operation_name,
                 shard_bytes,
                 residency: "device",
                 callers: 1,
                 gb_per_s,
-                of_copy_bandwidth: Some(bandwidth_fraction),
+                of_copy_bandwidth: Some(copy_bandwidth_fraction),
             });
         }
-        Ok(rows)
+        Ok(results)
     }
 
     /// Allocates stripe buffers in pinned host memory, which the device reads without a staging
     /// copy.
-    fn allocate_pinned(&self, stripe_count: usize) -> Result<PinnedStripes<'_>, DeviceError> {
+    fn allocate_pinned_stripes(
+        &self,
+        stripe_count: usize,
+    ) -> Result<PinnedStripes<'_>, DeviceError> {
         let mut pinned_stripes = PinnedStripes {
             gpu: self,
             stripes: Vec::new(),

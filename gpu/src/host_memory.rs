@@ -59,7 +59,7 @@ impl RegisteredRanges {
     }
 
     /// Returns the address of `slice`, if the whole slice is within one registered range.
-    pub(crate) fn find(&self, slice: &[u8]) -> Option<RegisteredSlice> {
+    pub(crate) fn find_slice(&self, slice: &[u8]) -> Option<RegisteredSlice> {
         let address = slice.as_ptr().addr();
         let contains_slice = |range: &RegisteredRange| {
             address
@@ -98,17 +98,20 @@ mod tests {
     fn finds_only_registered_ranges() {
         let memory = [0_u8; 100];
         let registered_ranges = RegisteredRanges::default();
-        assert!(registered_ranges.find(&memory[10..20]).is_none());
+        assert!(registered_ranges.find_slice(&memory[10..20]).is_none());
         registered_ranges.add(memory[10..].as_ptr().addr(), 50, ());
         assert_eq!(
-            registered_ranges.find(&memory[10..60]).unwrap().address,
+            registered_ranges
+                .find_slice(&memory[10..60])
+                .unwrap()
+                .address,
             memory[10..].as_ptr().addr()
         );
-        assert!(registered_ranges.find(&memory[59..60]).is_some());
-        assert!(registered_ranges.find(&memory[9..20]).is_none());
-        assert!(registered_ranges.find(&memory[59..61]).is_none());
-        assert!(registered_ranges.find(&memory[80..90]).is_none());
+        assert!(registered_ranges.find_slice(&memory[59..60]).is_some());
+        assert!(registered_ranges.find_slice(&memory[9..20]).is_none());
+        assert!(registered_ranges.find_slice(&memory[59..61]).is_none());
+        assert!(registered_ranges.find_slice(&memory[80..90]).is_none());
         registered_ranges.remove(memory[10..].as_ptr().addr());
-        assert!(registered_ranges.find(&memory[10..20]).is_none());
+        assert!(registered_ranges.find_slice(&memory[10..20]).is_none());
     }
 }

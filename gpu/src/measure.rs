@@ -186,7 +186,7 @@ pub(crate) fn measure_encode_throughput(
 ) -> Result<f64, CodecError> {
     let started_at = Instant::now();
     let total_stripe_count = std::thread::scope(|scope| {
-        let threads: Vec<_> = stripe_buffers
+        let caller_threads: Vec<_> = stripe_buffers
             .iter_mut()
             .map(|stripe_buffer| {
                 scope.spawn(|| {
@@ -202,7 +202,7 @@ pub(crate) fn measure_encode_throughput(
                 })
             })
             .collect();
-        threads
+        caller_threads
             .into_iter()
             .map(|thread| thread.join().unwrap_or(Ok(0)))
             .sum::<Result<u64, CodecError>>()

@@ -17,7 +17,7 @@ const VECTOR_BYTES: usize = 16;
 /// Maximum number of output shards that are rebuilt with a plain matrix product. Beyond this count,
 /// syndrome decoding is used (see [`ReconstructionPlan`]). Up to this count, the matrix product
 /// needs fewer multiplications and no more memory traffic.
-const PLAIN_PRODUCT_ROWS_MAX: usize = 2;
+const MATRIX_PRODUCT_OUTPUTS_MAX: usize = 2;
 
 /// The kernels of `kernel/code.cu`. The digit in a name is the number of shards that the kernel
 /// rebuilds.
@@ -92,7 +92,7 @@ impl StripeOperation {
         };
         let plan = ReconstructionPlan::new(is_present, requested_indices);
         let mut coefficients = plan.rows;
-        if requested_indices.len() > PLAIN_PRODUCT_ROWS_MAX {
+        if requested_indices.len() > MATRIX_PRODUCT_OUTPUTS_MAX {
             for (row, syndrome_coefficients) in coefficients.iter_mut().zip(plan.combine) {
                 *row = [0; DATA_SHARDS];
                 row[..PARITY_SHARDS].copy_from_slice(&syndrome_coefficients);
@@ -166,7 +166,7 @@ impl StripeOperation {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Stripe {
     shard_addresses: [u64; TOTAL_SHARDS],
-    vector_count: u64,
+    vectors_per_shard: u64,
 }
 
 impl Stripe {
@@ -188,7 +188,7 @@ impl Stripe {
         }
         Self {
             shard_addresses,
-            vector_count: (shard_bytes / VECTOR_BYTES) as u64,
+            vectors_per_shard: (shard_bytes / VECTOR_BYTES) as u64,
         }
     }
 
@@ -198,13 +198,14 @@ impl Stripe {
             std::array::from_fn(|shard_index| base_address + (shard_index * shard_bytes) as u64);
         Self {
             shard_addresses,
-            vector_count: (shard_bytes / VECTOR_BYTES) as u64,
+            vectors_per_shard: (shard_bytes / VECTOR_BYTES) as u64,
         }
     }
 
     /// Returns the number of CUDA thread blocks needed to cover the stripe's shards.
     fn block_count(&self) -> u32 {
-        self.vector_count.div_ceil(u64::from(THREADS_PER_BLOCK)) as u32
+        self.vectors_per_shard
+            .div_ceil(u64::from(THREADS_PER_BLOCK)) as u32
     }
 }
 
@@ -221,7 +222,7 @@ impl LaunchStripes {
             stripe
                 .shard_addresses
                 .into_iter()
-                .chain([stripe.vector_count])
+                .chain([stripe.vectors_per_shard])
         });
         words.flat_map(u64::to_le_bytes).collect()
     }
@@ -233,7 +234,7 @@ pub(crate) struct KernelLaunch {
     pub(crate) block_count: u32,
     /// Number of stripes in `batch`.
     pub(crate) stripes: u32,
-    pub(crate) batch: Box<LaunchStripes>,
+    pub(crate) stripes_parameter: Box<LaunchStripes>,
 }
 
 /// Splits stripes into as few launches as possible.
@@ -241,8 +242,9 @@ pub(crate) fn split_into_launches(stripes: &[Stripe]) -> impl Iterator<Item = Ke
     stripes
         .chunks(STRIPES_PER_LAUNCH_MAX)
         .map(|launch_stripes| {
-            let mut batch = Box::new(LaunchStripes([Stripe::default(); STRIPES_PER_LAUNCH_MAX]));
-            batch.0[..launch_stripes.len()].copy_from_slice(launch_stripes);
+            let mut stripes_parameter =
+                Box::new(LaunchStripes([Stripe::default(); STRIPES_PER_LAUNCH_MAX]));
+            stripes_parameter.0[..launch_stripes.len()].copy_from_slice(launch_stripes);
             KernelLaunch {
                 block_count: launch_stripes
                     .iter()
@@ -250,7 +252,7 @@ pub(crate) fn split_into_launches(stripes: &[Stripe]) -> impl Iterator<Item = Ke
                     .max()
                     .unwrap_or(0),
                 stripes: launch_stripes.len() as u32,
-                batch,
+                stripes_parameter,
             }
         })
 }

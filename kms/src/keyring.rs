@@ -240,10 +240,10 @@ impl Keyring {
         master_keys: &MasterKeys,
         new_master_key: &MasterKey,
     ) -> Result<DocumentChanges, KeyError> {
-        if let Some(id) = self.unparsable_ids().next() {
+        if let Some(unparsable_id) = self.unparsable_ids().next() {
             // An unparsable key cannot be resealed, so fail rather than skip it. `find` returns the
             // error for such a key.
-            return self.find(id).map(|_| Vec::new());
+            return self.find(unparsable_id).map(|_| Vec::new());
         }
         let mut changes = Vec::new();
         for key in self.keys.values() {
@@ -385,7 +385,7 @@ impl KeyringKey {
 
     /// Unseals the newest version of the key. Returns the version's id, and its key material as a
     /// `WrappingKey`.
-    pub(super) fn unseal_newest(
+    pub(super) fn unseal_newest_version(
         &self,
         master_keys: &MasterKeys,
     ) -> Result<(u32, WrappingKey), KeyError> {

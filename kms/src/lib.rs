@@ -279,7 +279,7 @@ impl KeyManager {
             EncryptionRequest::SseC(customer_key) => {
                 let kind = EncryptionKind::Customer;
                 let wrapped_data_key = WrappingKey::from_data_key(customer_key.0.clone())
-                    .wrap_key(&data_key, &associated_data(kind, "", None));
+                    .wrap_key(&data_key, &build_associated_data(kind, "", None));
                 Encryption {
                     kind,
                     data_key: wrapped_data_key,
@@ -307,13 +307,13 @@ impl KeyManager {
             ..
         } = encryption;
         let context = context.as_deref();
-        let aad = associated_data(*kind, key_id, context);
+        let associated_data = build_associated_data(*kind, key_id, context);
         if *kind == EncryptionKind::Customer {
             let wrapping_key = WrappingKey::from_data_key(
                 customer_key.ok_or(KeyError::CustomerKeyNeeded)?.0.clone(),
             );
             return wrapping_key
-                .unwrap_key(data_key, &aad)
+                .unwrap_key(data_key, &associated_data)
                 .map_err(|_| KeyError::WrongCustomerKey);
         }
         match data_key.split_first().ok_or(KeyError::Damaged)? {
@@ -324,14 +324,14 @@ impl KeyManager {
                     .unseal_version(config, key_id, u32::from_be_bytes(*version_id_bytes))
                     .await?;
                 wrapping_key
-                    .unwrap_key(wrapped_key, &aad)
+                    .unwrap_key(wrapped_key, &associated_data)
                     .map_err(|_| KeyError::Damaged)
             }
             (&SERVICE_WRAPPED_TAG, wrapped_key) => {
-                let explicitly_listed_key = self
+                let listed_key = self
                     .services
                     .find_listed_key(key_id, key_id_from_name(key_id));
-                let service_key = explicitly_listed_key
+                let service_key = listed_key
                     .or_else(|| {
                         self.services
                             .find_key_via_wildcard(key_id, key_id_from_name(key_id))
@@ -342,7 +342,7 @@ impl KeyManager {
                         ))
                     })?;
                 service_key
-                    .unwrap_data_key(wrapped_key, &aad, context)
+                    .unwrap_data_key(wrapped_key, &associated_data, context)
                     .await
             }
             _ => Err(KeyError::Damaged),
@@ -365,16 +365,21 @@ impl KeyManager {
             },
             Some(key_name) => self.resolve_key(config, key_name),
         };
-        let aad = associated_data(kind, wrapping_key_id, encryption_context);
+        let associated_data = build_associated_data(kind, wrapping_key_id, encryption_context);
         let wrapped_data_key = match service_key {
             Some(service_key) => {
                 let wrapped_key = service_key
-                    .wrap_data_key(data_key, &aad, encryption_context, is_bucket_key_enabled)
+                    .wrap_data_key(
+                        data_key,
+                        &associated_data,
+                        encryption_context,
+                        is_bucket_key_enabled,
+                    )
                     .await?;
                 [&[SERVICE_WRAPPED_TAG][..], &wrapped_key].concat()
             }
             None => {
-                self.wrap_with_keyring(config, wrapping_key_id, data_key, &aad)
+                self.wrap_with_keyring(config, wrapping_key_id, data_key, &associated_data)
                     .await?
             }
         };
@@ -439,7 +444,7 @@ impl KeyManager {
         };
         let (version_id, wrapping_key) = keyring
             .find_enabled(key_id)?
-            .unseal_newest(&self.master_keys)?;
+            .unseal_newest_version(&self.master_keys)?;
         Ok([
             &[KEYRING_WRAPPED_TAG][..],
             &version_id.to_be_bytes(),
@@ -538,7 +543,7 @@ pub fn key_id_from_name(key_name: &str) -> &str {
 
 /// Returns the associated data that binds a wrapped key to its encryption kind, key id and SSE-KMS
 /// encryption context. Unwrapping fails if any of them differs.
-fn associated_data(
+fn build_associated_data(
     kind: EncryptionKind,
     key_id: &str,
     encryption_context: Option<&str>,

@@ -64,13 +64,13 @@ async fn run_benchmarks() {
     let servers = futures::future::try_join_all(server_futures)
         .await
         .expect("failed to start the replicas");
-    let config = MetadataClientOptions::new(
+    let client_options = MetadataClientOptions::new(
         cluster_id,
         cluster_key,
         replica_addresses.values().copied().collect(),
     );
     let metadata = loop {
-        match Metadata::connect(config.clone()).await {
+        match Metadata::connect(client_options.clone()).await {
             Ok(metadata) if !metadata.index_groups().is_empty() => break metadata,
             _ => tokio::time::sleep(Duration::from_millis(50)).await,
         }
@@ -78,7 +78,7 @@ async fn run_benchmarks() {
     let bucket_name = BucketName::new("bench").expect("valid bucket name");
     let create_bucket_command = ClusterCommand::CreateBucket {
         name: bucket_name,
-        owner: "bench".to_owned(),
+        owner_access_key: "bench".to_owned(),
         created_ms: 0,
     };
     let Ok(ClusterSuccess::Bucket(bucket)) = metadata
@@ -133,7 +133,8 @@ async fn run_benchmarks() {
         .find(|line| line.starts_with("VmHWM"))
         .unwrap_or("VmHWM: unknown")
         .to_owned();
-    let log_bytes = std::fs::metadata(dir.path().join("1/log/db")).map_or(0, |file| file.len());
+    let log_bytes = std::fs::metadata(dir.path().join("1/log/db"))
+        .map_or(0, |file_metadata| file_metadata.len());
     println!(
         "{} for the whole process; one replica's log uses {} MiB of disk",
         peak_rss_line.replace('\t', ""),

@@ -378,8 +378,8 @@ mod tests {
     };
     use tenfour_metadata_client::api::index::{
         DeleteConditions, Event, EventBacklog, EventKind, EventNotification, EventPage,
-        IndexRejection, IndexResponse, IndexSuccess, ListPage, NewVersion, ObjectView,
-        Precondition, VersionEntry, VersionListEntry, VersionPage, VersionsRequest,
+        IndexRejection, IndexResponse, IndexSuccess, ListPage, ListVersionsRequest, NewVersion,
+        ObjectView, Precondition, VersionEntry, VersionListEntry, VersionPage,
     };
     use tenfour_metadata_client::api::{ClusterCommand, Config};
     use tenfour_metadata_client::backup::{Catalogue, GroupSnapshot};
@@ -481,13 +481,13 @@ mod tests {
             id, config_version, ..
         } = sample_envelope();
         let (bucket, key) = (BucketId(3), ObjectKey::new("photos/ä").unwrap());
-        let version_id = VersionId::new(300, 1 << 40);
+        let version = VersionId::new(300, 1 << 40);
         let retention = Some(Retention {
             mode: RetentionMode::Governance,
             until_ms: 1 << 40,
         });
         let attributes = Attributes {
-            id: version_id,
+            id: version,
             retention,
             legal_hold: true,
             ..Attributes::default()
@@ -535,7 +535,7 @@ mod tests {
         let command = IndexCommand::DeleteVersion {
             bucket,
             key: key.clone(),
-            version: Some(VersionRef::Id(version_id)),
+            version: Some(VersionRef::Id(version)),
             conditions,
             marker_params,
             deleted_ms: 300,
@@ -549,7 +549,7 @@ mod tests {
         };
         let start_after = Some(("photos/ä".to_owned(), Some(VersionRef::Null)));
         let (prefix, delimiter) = ("photos/".to_owned(), Some("/".to_owned()));
-        let list_request = VersionsRequest {
+        let list_request = ListVersionsRequest {
             bucket,
             prefix,
             delimiter,
@@ -604,13 +604,13 @@ mod tests {
             number: 300,
             bucket,
             key,
-            version: version_id,
+            version,
             size: 5,
             etag: None,
             notification,
         };
         let deleted_reply: IndexReply = Ok(IndexSuccess::VersionDeleted {
-            version_id: Some(version_id),
+            version_id: Some(version),
             is_delete_marker: true,
         });
         let object_lock_change = BucketChange::ObjectLock(ObjectLock {
@@ -716,14 +716,14 @@ mod tests {
             last_membership: sample_membership(),
             snapshot_id: "9".into(),
         };
-        let page = IndexResponse::List(ListPage {
+        let list_response = IndexResponse::List(ListPage {
             entries: Vec::new(),
             has_more: true,
         });
-        let response = VersionedIndexResponse {
+        let versioned_response = VersionedIndexResponse {
             config_version: ConfigVersion(3),
             applied_index: 300,
-            response: page,
+            response: list_response,
             grouping_version: ConfigVersion(2),
         };
         let register_command = tenfour_metadata_client::api::ClusterCommand::RegisterNode {
@@ -849,7 +849,7 @@ mod tests {
                     },
                 ),
             ),
-            ("answer", encode_with_selector(4, &response)),
+            ("answer", encode_with_selector(4, &versioned_response)),
             (
                 "cluster-answer",
                 encode_with_selector(5, &ClusterResponse::Map(None)),
@@ -1031,7 +1031,8 @@ mod tests {
             base_log_indexes: vec![(MetaGroupId(1), 200)],
             ..Backup::from(catalogue.clone())
         };
-        let prefix_with_selector = |selector: u8, bytes: Vec<u8>| [vec![selector], bytes].concat();
+        let prefix_with_selector =
+            |format_selector: u8, bytes: Vec<u8>| [vec![format_selector], bytes].concat();
         let seeds = [
             ("notes", prefix_with_selector(0, change_log_bytes)),
             ("increment", prefix_with_selector(1, stream)),

@@ -279,13 +279,13 @@ pub fn stage_restore(
         first_replica.get_or_insert(staged_replica);
     }
     drop(first_replica);
-    let origin_suffix = if matches!(source, RestoreSource::Replica(_)) {
+    let source_suffix = if matches!(source, RestoreSource::Replica(_)) {
         FROM_REPLICA_MARKER_SUFFIX
     } else {
         ""
     };
     let marker_text = format!(
-        "restoration {:032x}{origin_suffix}\n",
+        "restoration {:032x}{source_suffix}\n",
         rand::random::<u128>()
     );
     for replica_staging_dir in &staging_dirs {
@@ -310,7 +310,7 @@ fn marker_of_interrupted_install(
         let staged_marker_text = read_marker(&staging_dir(&location.dir))?;
         has_replica_awaiting_install |= staged_marker_text.is_some();
         match staged_marker_text {
-            Some(marker) => marker_texts.push(marker),
+            Some(marker_text) => marker_texts.push(marker_text),
             None => marker_texts.extend(read_marker(&location.dir)?),
         }
     }
@@ -349,7 +349,7 @@ pub fn is_uninitialised(dir: &Path) -> Result<bool, RestoreError> {
     let database = LogDatabase::open(&log_dir)?;
     // Check the database for damage first, because a damaged database may look unused.
     identity.check_log_store(dir, &database)?;
-    Ok(database.is_unused()?)
+    Ok(database.has_no_raft_state()?)
 }
 
 fn remove_dir_if_exists(dir: &Path) -> Result<(), RestoreError> {

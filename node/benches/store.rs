@@ -217,7 +217,7 @@ fn bench_reads(
 }
 
 fn print_row(
-    label: &str,
+    operation_label: &str,
     payload_bytes: usize,
     queue_depth: usize,
     completed_count: u64,
@@ -227,7 +227,7 @@ fn print_row(
 ) {
     let (elapsed_seconds, operation_count) = (elapsed.as_secs_f64(), completed_count as f64);
     let total_bytes = operation_count * payload_bytes as f64;
-    let per_flush_column = flush_count.map_or(label.to_owned(), |flush_count| {
+    let per_flush_column = flush_count.map_or(operation_label.to_owned(), |flush_count| {
         format!("{:.1}", operation_count / flush_count as f64)
     });
     println!(

@@ -39,7 +39,7 @@ impl BackupRetention {
             let mut removal_tasks = RemovalTasks::new();
             loop {
                 sleep(POLL_INTERVAL.scaled()).await;
-                let Some(series) = fetch_backup_series(&metadata).await else {
+                let Some(backup_series) = fetch_backup_series(&metadata).await else {
                     continue;
                 };
                 let last_backup_before_restore = match metadata
@@ -55,7 +55,7 @@ impl BackupRetention {
                     start_removals(
                         &open_disks.borrow(),
                         &mut removal_tasks,
-                        series,
+                        backup_series,
                         state_mark.id,
                         last_backup_before_restore,
                     );
@@ -71,7 +71,7 @@ impl BackupRetention {
 /// backups require level 3.
 async fn fetch_backup_series(metadata: &Metadata) -> Option<BackupSeries> {
     match metadata.cluster_query(ClusterQuery::BackupSeries).await {
-        Ok(ClusterResponse::BackupSeries(series)) => Some(series),
+        Ok(ClusterResponse::BackupSeries(backup_series)) => Some(backup_series),
         Err(MetadataError::FeatureLevelTooLow { .. }) => {
             match metadata.cluster_query(ClusterQuery::Backups).await {
                 Ok(ClusterResponse::Backups(backups)) => Some(BackupSeries {
@@ -92,18 +92,18 @@ type RemovalTasks = HashMap<DiskId, BackgroundTask<usize>>;
 fn start_removals<M: RecordMemory>(
     disks: &HashMap<DiskId, Arc<DiskStore<M>>>,
     removal_tasks: &mut RemovalTasks,
-    series: BackupSeries,
+    backup_series: BackupSeries,
     metadata_state_id: u128,
     last_backup_before_restore: Option<u64>,
 ) {
     removal_tasks.retain(|_, task| !task.is_finished());
-    let series = Arc::new(series);
+    let backup_series = Arc::new(backup_series);
     for (disk_id, store) in disks {
-        let (store, series) = (Arc::clone(store), Arc::clone(&series));
+        let (store, backup_series) = (Arc::clone(store), Arc::clone(&backup_series));
         let removal = async move {
             remove_obsolete_backups(
                 &store,
-                &series,
+                &backup_series,
                 metadata_state_id,
                 last_backup_before_restore,
             )
@@ -127,12 +127,12 @@ fn start_removals<M: RecordMemory>(
 /// That could make the backups of the lost metadata look obsolete.
 async fn remove_obsolete_backups<M: RecordMemory>(
     store: &Arc<DiskStore<M>>,
-    series: &BackupSeries,
+    backup_series: &BackupSeries,
     metadata_state_id: u128,
     last_backup_before_restore: Option<u64>,
 ) -> usize {
-    let stored_incarnation_result = store.run_blocking(DiskStore::metadata_incarnation).await;
-    let is_metadata_trusted = matches!(stored_incarnation_result, Ok(Ok(Some(stored_incarnation_result))) if stored_incarnation_result.state_mark == metadata_state_id);
+    let stored_incarnation = store.run_blocking(DiskStore::metadata_incarnation).await;
+    let is_metadata_trusted = matches!(stored_incarnation, Ok(Ok(Some(stored_incarnation))) if stored_incarnation.state_mark == metadata_state_id);
     let Some(last_protected_backup_number) = (if is_metadata_trusted {
         Some(0)
     } else {
@@ -141,7 +141,7 @@ async fn remove_obsolete_backups<M: RecordMemory>(
         return 0;
     };
     let is_obsolete = |backup_number| {
-        backup_number > last_protected_backup_number && series.is_obsolete(backup_number)
+        backup_number > last_protected_backup_number && backup_series.is_obsolete(backup_number)
     };
     let first_backup_shard_key = |index| ShardKey {
         stripe: chunk_stripe_id(0, 0),
@@ -151,13 +151,13 @@ async fn remove_obsolete_backups<M: RecordMemory>(
     let mut cursor = ShardIndex::new(0).map(first_backup_shard_key);
     let mut removed_count = 0;
     loop {
-        let page = store
+        let page_result = store
             .run_blocking(move |store| store.list_copies(cursor, SHARDS_PER_SCAN_PAGE))
             .await;
         let Ok(Ok(CopyPage {
             copies,
             next_cursor,
-        })) = page
+        })) = page_result
         else {
             break;
         };
@@ -303,12 +303,12 @@ mod tests {
     #[tokio::test]
     async fn backups_are_removed_only_for_trusted_metadata() {
         let dir = tempfile::tempdir().unwrap();
-        let (store, mut series) = (
+        let (store, mut backup_series) = (
             create_store(FaultyDisk::new(dir.path())).await,
             series_retaining_backup_5(),
         );
         assert_eq!(
-            remove_obsolete_backups(&store, &series, 1, None).await,
+            remove_obsolete_backups(&store, &backup_series, 1, None).await,
             0,
             "nothing should be removed while the disk has stored no metadata state id"
         );
@@ -319,28 +319,28 @@ mod tests {
             })
             .unwrap();
         assert_eq!(
-            remove_obsolete_backups(&store, &series, 1, None).await,
+            remove_obsolete_backups(&store, &backup_series, 1, None).await,
             0,
             "nothing should be removed while the disk stores a different metadata state id"
         );
         assert_eq!(
-            remove_obsolete_backups(&store, &series, 1, Some(3)).await,
+            remove_obsolete_backups(&store, &backup_series, 1, Some(3)).await,
             1,
             "obsolete backups started after the restore should be removed"
         );
-        series.full_backups.last_started_number = 3;
+        backup_series.full_backups.last_started_number = 3;
         assert_eq!(
-            remove_obsolete_backups(&store, &series, 2, Some(3)).await,
+            remove_obsolete_backups(&store, &backup_series, 2, Some(3)).await,
             1,
             "a full backup in progress should be kept"
         );
-        series.full_backups.last_started_number = 6;
+        backup_series.full_backups.last_started_number = 6;
         assert_eq!(
-            remove_obsolete_backups(&store, &series, 2, Some(3)).await,
+            remove_obsolete_backups(&store, &backup_series, 2, Some(3)).await,
             1
         );
         assert_eq!(
-            remove_obsolete_backups(&store, &series, 2, Some(3)).await,
+            remove_obsolete_backups(&store, &backup_series, 2, Some(3)).await,
             0
         );
     }

@@ -21,7 +21,7 @@ use crate::disk_state::{DiskOpenState, DiskOpenStates};
 use crate::missing::{is_missing_disk_error, wait_for_any_disk};
 use crate::service::SharedNodeState;
 use crate::store::{
-    DiskSettings, DiskStore, OnPoison, OpenError, SUPERBLOCK_FILE_NAME, ScanProgress,
+    DiskSettings, DiskStore, OpenError, PoisonCallback, SUPERBLOCK_FILE_NAME, ScanProgress,
 };
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -135,7 +135,7 @@ struct OpenerState {
     /// One of these errors is reported if no disk opens.
     open_errors: parking_lot::Mutex<BTreeMap<usize, StartError>>,
     open_disk: Box<OpenDiskFn>,
-    on_poison: OnPoison,
+    on_poison: PoisonCallback,
     missing_disk_timeout: Duration,
     hung_disk_timeout: Duration,
 }
@@ -146,15 +146,15 @@ impl DiskOpener {
         config: &NodeConfig,
         node_state: &Arc<SharedNodeState>,
         open_device: impl Fn(&DiskConfig) -> io::Result<D> + Send + Sync + 'static,
-        on_poison: OnPoison,
+        on_poison: PoisonCallback,
     ) -> Self {
-        let (node_config, on_poison_clone) = (config.clone(), Arc::clone(&on_poison));
+        let (node_config, store_on_poison) = (config.clone(), Arc::clone(&on_poison));
         let open_disk = move |disk_config: &DiskConfig, progress: &ScanProgress| {
             open_disk_with_fast_retries(
                 &node_config,
                 disk_config,
                 &open_device,
-                &on_poison_clone,
+                &store_on_poison,
                 progress,
             )
         };
@@ -376,7 +376,7 @@ impl OpenerState {
         let (result_sender, mut result_receiver) = oneshot::channel();
         let (opener_state, thread_disk_config, thread_progress) =
             (Arc::clone(self), disk_config.clone(), Arc::clone(&progress));
-        let open_fn = move || {
+        let open_and_send_result = move || {
             drop(result_sender.send((opener_state.open_disk)(
                 &thread_disk_config,
                 &thread_progress,
@@ -388,7 +388,7 @@ impl OpenerState {
         };
         std::thread::Builder::new()
             .name(format!("open-{}", disk_config.id))
-            .spawn(open_fn)
+            .spawn(open_and_send_result)
             .map_err(|error| into_start_error(error.into()))?;
         // On a retry after a transient error, keep the `OpenFailed` state until opening makes
         // progress or `SLOW_RETRY_INTERVAL` passes. Switching to `Opening` at once would clear the
@@ -447,7 +447,7 @@ fn open_disk_with_fast_retries<D: Disk>(
     config: &NodeConfig,
     disk_config: &DiskConfig,
     open_device: &impl Fn(&DiskConfig) -> io::Result<D>,
-    on_poison: &OnPoison,
+    on_poison: &PoisonCallback,
     progress: &ScanProgress,
 ) -> Result<DiskStore<Buffer>, OpenError> {
     let started_at = Instant::now();
@@ -467,7 +467,7 @@ fn open_or_create_store<D: Disk>(
     config: &NodeConfig,
     disk_config: &DiskConfig,
     open_device: &impl Fn(&DiskConfig) -> io::Result<D>,
-    on_poison: &OnPoison,
+    on_poison: &PoisonCallback,
     progress: &ScanProgress,
 ) -> Result<DiskStore<Buffer>, OpenError> {
     let settings = DiskSettings {
@@ -517,10 +517,10 @@ mod tests {
             ClusterKey::from_bytes([3; 32]),
             NodeId(1),
         );
-        let (id, path) = (DiskId(1), dir.path().to_owned());
+        let (id, disk_dir) = (DiskId(1), dir.path().to_owned());
         config.disks = vec![DiskConfig {
             id,
-            dir: path,
+            dir: disk_dir,
             capacity_bytes: 256 << 20,
             may_create: true,
         }];

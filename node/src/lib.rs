@@ -57,7 +57,7 @@ use std::collections::HashMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use store::{DiskStore, OnPoison, OpenError};
+use store::{DiskStore, OpenError, PoisonCallback};
 use tenfour_metadata_client::api::cluster::OfflineDisk;
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_placement::ClusterMap;
@@ -93,7 +93,7 @@ impl Node {
     ) -> Result<Self, StartError> {
         service::validate_config(&config)?;
         let (poisoned_disks_sender, poisoned_disks) = watch::channel(Vec::new());
-        let on_poison: OnPoison = Arc::new(move |disk_id| {
+        let on_poison: PoisonCallback = Arc::new(move |disk_id| {
             poisoned_disks_sender.send_modify(|disk_ids| disk_ids.push(disk_id));
         });
         let state = Arc::new(SharedNodeState::new(&config));
@@ -186,12 +186,12 @@ impl Node {
     /// Returns true if no disk is being served yet, but at least one is still opening. Until a disk
     /// opens, the node cannot serve any request.
     pub fn is_waiting_for_first_disk(&self) -> bool {
-        let is_any_served = self
+        let is_any_disk_served = self
             .state
             .open_disks()
             .values()
             .any(|store| store.is_accepting_requests());
-        !is_any_served && self.offline_disks().iter().any(|disk| disk.is_opening)
+        !is_any_disk_served && self.offline_disks().iter().any(|disk| disk.is_opening)
     }
 
     /// Resolves if the node started with no disk open, and all disks then failed to open. Otherwise
@@ -250,9 +250,10 @@ impl Node {
     /// Starts repairing this node's shards, and reconstructing shards for other nodes. Runs until
     /// the returned handle is dropped.
     pub fn start_repair(&self, metadata: Metadata) -> RepairTask {
-        let repair = RepairTask::start(&self.config, self.state.watch_open_disks(), metadata);
-        self.state.set_reconstructor(repair.reconstruction_helper());
-        repair
+        let repair_task = RepairTask::start(&self.config, self.state.watch_open_disks(), metadata);
+        self.state
+            .set_reconstruction_helper(repair_task.reconstruction_helper());
+        repair_task
     }
 
     /// Runs garbage collection until the returned handle is dropped.

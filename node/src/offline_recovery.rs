@@ -45,7 +45,7 @@ const COPIES_PER_PAGE: usize = 4096;
 #[derive(Debug, thiserror::Error)]
 enum RecoverySourceError {
     #[error(transparent)]
-    Index(fjall::Error),
+    IndexDatabase(fjall::Error),
     #[error(transparent)]
     Shard(ShardError),
     #[error(transparent)]
@@ -67,14 +67,14 @@ trait RecoverySource: Send + Sync {
 
 impl RecoverySource for OfflineDiskStore {
     fn node_and_disk_id(&self) -> (NodeId, DiskId) {
-        (self.superblock().node, self.superblock().disk_id)
+        (self.superblock().node_id, self.superblock().disk_id)
     }
     fn list_copies(
         &self,
         cursor: Option<ShardKey>,
         limit: usize,
     ) -> Result<CopyPage, RecoverySourceError> {
-        Self::list_copies(self, cursor, limit).map_err(RecoverySourceError::Index)
+        Self::list_copies(self, cursor, limit).map_err(RecoverySourceError::IndexDatabase)
     }
     fn read_shard(&self, copy: &StoredCopy) -> Result<Vec<u8>, RecoverySourceError> {
         Self::read_shard(self, &copy.key).map_err(RecoverySourceError::Shard)
@@ -174,7 +174,7 @@ impl RecoveryDisks {
         }
         let mut backup_numbers: Vec<u64> = present_shard_masks
             .keys()
-            .map(|stripe| stripe.lease.0)
+            .map(|stripe_id| stripe_id.lease.0)
             .collect();
         backup_numbers.dedup();
         let backups = backup_numbers.into_iter().rev().map(|backup_number| {
@@ -200,9 +200,9 @@ impl RecoveryDisks {
         let backup = Backup::from_bytes(&self.read_chunk(catalogue_stripe_id, shape)?)
             .map_err(|_| SealError::UnknownFormat);
         let backup = backup.map_err(RecoveryError::Decryption)?;
-        let is_unrecoverable = |stripe: &StripeId| {
+        let has_too_few_shards = |stripe_id: &StripeId| {
             present_shard_masks
-                .get(&stripe_id_with_shape(*stripe, shape))
+                .get(&stripe_id_with_shape(*stripe_id, shape))
                 .is_none_or(|shard_mask| {
                     (shard_mask.count_ones() as usize) < shape.data_shard_count()
                 })
@@ -210,7 +210,7 @@ impl RecoveryDisks {
         match backup
             .catalogue
             .chunk_stripe_ids()
-            .filter(is_unrecoverable)
+            .filter(has_too_few_shards)
             .count()
         {
             0 => Ok(backup),
@@ -231,7 +231,7 @@ impl RecoveryDisks {
         });
         first_copies
             .map(|copy| copy.key.stripe)
-            .find(|stripe| stripe.lease.0 == backup_number)
+            .find(|stripe_id| stripe_id.lease.0 == backup_number)
             .and_then(chunk_shape)
             .unwrap_or(Shape::FULL)
     }
@@ -257,7 +257,7 @@ impl RecoveryDisks {
 
     /// Scans these disks for the ids that are in use. Returns the disk ids, the highest backup
     /// number, and the highest gateway lease id. This call blocks.
-    pub fn used_ids(&self) -> UsedIds {
+    pub fn scan_used_ids(&self) -> UsedIds {
         let mut used_ids = UsedIds::default();
         for source in &self.sources {
             used_ids.disks.push(source.node_and_disk_id());
@@ -378,10 +378,10 @@ fn iter_copies_from(
         digest: Digest([0; DIGEST_BYTES]),
     };
     let (mut cursor, mut is_last_page) = (ShardIndex::new(0).map(lowest_key), false);
-    let mut page = Vec::new().into_iter();
+    let mut page_copies = Vec::new().into_iter();
     std::iter::from_fn(move || {
         loop {
-            if let Some(copy) = page.next() {
+            if let Some(copy) = page_copies.next() {
                 return Some(copy);
             }
             if is_last_page {
@@ -400,7 +400,8 @@ fn iter_copies_from(
                     );
                     CopyPage::default()
                 });
-            (page, cursor, is_last_page) = (copies.into_iter(), next_cursor, next_cursor.is_none());
+            (page_copies, cursor, is_last_page) =
+                (copies.into_iter(), next_cursor, next_cursor.is_none());
         }
     })
 }
@@ -485,13 +486,13 @@ impl Read for SnapshotReader {
                 .get_or_insert_with(|| self.disks.find_backup_shape(self.backup_number));
             let stripe_id =
                 stripe_id_with_shape(chunk_stripe_id(self.backup_number, chunk_number), shape);
-            let chunk_bytes = self.disks.read_chunk(stripe_id, shape).map_err(|error| {
+            let chunk_data = self.disks.read_chunk(stripe_id, shape).map_err(|error| {
                 io::Error::other(format!(
                     "failed to read chunk {chunk_number} of metadata backup {}: {error}",
                     self.backup_number
                 ))
             })?;
-            self.current_chunk = io::Cursor::new(chunk_bytes);
+            self.current_chunk = io::Cursor::new(chunk_data);
         }
     }
 }

@@ -85,13 +85,13 @@ impl Peer {
             timeout: CONNECT_TIMEOUT,
         };
         let connection = domain.connect(endpoint, options).await?;
-        let is_expected = |peer_hello: &Hello| {
+        let is_expected_node = |peer_hello: &Hello| {
             peer_hello.cluster == hello.cluster
                 && (peer_hello.node == hello.node || hello.accepts_any_node())
         };
         let peer_hello = Hello::from_bytes(connection.peer_private_data())
             .ok()
-            .filter(is_expected);
+            .filter(is_expected_node);
         let node_id = peer_hello.ok_or(PeerError::WrongNode)?.node;
         match timeout(CONNECT_TIMEOUT.scaled(), connection.recv()).await {
             Ok(Ok(Received::Message(message)))

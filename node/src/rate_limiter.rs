@@ -43,8 +43,8 @@ impl RateLimiter {
             .next_start_at
             .lock()
             .saturating_duration_since(Instant::now());
-        required_ns.is_none_or(|duration_ns| {
-            backlog_duration + Duration::from_nanos(duration_ns) <= time_limit
+        required_ns.is_none_or(|required_ns| {
+            backlog_duration + Duration::from_nanos(required_ns) <= time_limit
         })
     }
 
@@ -52,12 +52,12 @@ impl RateLimiter {
     /// rate is unlimited. Later callers wait until the reserved time has passed.
     fn reserve(&self, unit_count: usize, now: Instant) -> Option<Instant> {
         let units_per_second = self.units_per_second.load(Ordering::Relaxed);
-        let duration_ns = (unit_count as u64)
+        let required_ns = (unit_count as u64)
             .saturating_mul(1_000_000_000)
             .checked_div(units_per_second)?;
         let mut next_start_at = self.next_start_at.lock();
         let start_at = (*next_start_at).max(now);
-        *next_start_at = start_at + Duration::from_nanos(duration_ns);
+        *next_start_at = start_at + Duration::from_nanos(required_ns);
         Some(start_at)
     }
 }

@@ -59,7 +59,7 @@ pub(crate) async fn fetch_stripe_row(
 fn prefers_full_scan(selectors: &[StripeSelector], placement_group_count: usize) -> bool {
     let selected_placement_group_count = selectors
         .iter()
-        .filter(|selector| matches!(selector, StripeSelector::Group(_)))
+        .filter(|selector| matches!(selector, StripeSelector::PlacementGroup(_)))
         .count();
     selected_placement_group_count > CHEAP_QUERY_PLACEMENT_GROUPS_MAX
         && 8 * selected_placement_group_count > placement_group_count
@@ -221,7 +221,7 @@ mod tests {
             .unwrap()
             .local_addr()
             .unwrap();
-        let (cluster, cluster_key) = (ClusterId([1; 16]), ClusterKey::from_bytes([3; 32]));
+        let (cluster_id, cluster_key) = (ClusterId([1; 16]), ClusterKey::from_bytes([3; 32]));
         let root_user = User {
             access_key: "root".to_owned(),
             secret_key: "secret".to_owned(),
@@ -229,12 +229,12 @@ mod tests {
             enabled: true,
             root: true,
         };
-        let replicas = [(1, listen_address)].into();
+        let replica_addresses = [(1, listen_address)].into();
         let config = MetadataServerConfig::new(
             1,
-            cluster,
+            cluster_id,
             cluster_key.clone(),
-            replicas,
+            replica_addresses,
             listen_address,
             dir.to_owned(),
         );
@@ -246,7 +246,7 @@ mod tests {
         let (server, started_at) = (MetadataServer::start(config).await.unwrap(), Instant::now());
         loop {
             match Metadata::connect(MetadataClientOptions::new(
-                cluster,
+                cluster_id,
                 cluster_key.clone(),
                 vec![listen_address],
             ))
@@ -262,10 +262,10 @@ mod tests {
     /// Puts a single-stripe object into each placement group. In even-numbered placement groups,
     /// the stripe has an override that places shard 3 on disk 77.
     async fn put_object_per_placement_group(metadata: &Metadata, placement_group_count: u32) {
-        let name = BucketName::new("bucket").unwrap();
+        let bucket_name = BucketName::new("bucket").unwrap();
         let create_bucket = ClusterCommand::CreateBucket {
-            name,
-            owner: "root".to_owned(),
+            name: bucket_name,
+            owner_access_key: "root".to_owned(),
             created_ms: 1,
         };
         let Ok(ClusterSuccess::Bucket(bucket)) =
@@ -364,8 +364,8 @@ mod tests {
         }
         assert_eq!(
             placement_groups_of_scanned_rows(&[
-                StripeSelector::Group(PlacementGroupId(7)),
-                StripeSelector::Group(PlacementGroupId(30))
+                StripeSelector::PlacementGroup(PlacementGroupId(7)),
+                StripeSelector::PlacementGroup(PlacementGroupId(30))
             ])
             .await,
             [7, 30]
@@ -380,7 +380,7 @@ mod tests {
         let selectors_from_group_7 = |count: u32| {
             (7..7 + count)
                 .map(PlacementGroupId)
-                .map(StripeSelector::Group)
+                .map(StripeSelector::PlacementGroup)
                 .collect::<Vec<_>>()
         };
         assert_eq!(
@@ -397,28 +397,28 @@ mod tests {
 
     #[test]
     fn wiped_node_of_small_cluster_uses_full_scan() {
-        let group_selectors = |count| {
+        let placement_group_selectors = |count| {
             (0..count)
                 .map(PlacementGroupId)
-                .map(StripeSelector::Group)
+                .map(StripeSelector::PlacementGroup)
                 .collect::<Vec<_>>()
         };
         assert!(
-            prefers_full_scan(&group_selectors(1433), 2048),
+            prefers_full_scan(&placement_group_selectors(1433), 2048),
             "a wiped node in a cluster of 20 nodes with ten disks each should use a full scan"
         );
         assert!(
-            !prefers_full_scan(&group_selectors(143), 2048),
+            !prefers_full_scan(&placement_group_selectors(143), 2048),
             "a single lost disk in that cluster should not use a full scan"
         );
         assert!(
-            !prefers_full_scan(&group_selectors(573), 8192),
+            !prefers_full_scan(&placement_group_selectors(573), 8192),
             "a wiped node in a cluster of 200 nodes should not use a full scan"
         );
-        let index = ShardIndex::new(3).unwrap();
+        let shard_index = ShardIndex::new(3).unwrap();
         let override_selectors: Vec<StripeSelector> = (0..1433)
             .map(|placement_group_id| {
-                StripeSelector::OverridesOfSlot(PlacementGroupId(placement_group_id), index)
+                StripeSelector::OverridesOfSlot(PlacementGroupId(placement_group_id), shard_index)
             })
             .collect();
         assert!(

@@ -38,9 +38,9 @@ pub fn build_config(ca_file: Option<&Path>) -> Result<ClientConfig, TlsClientErr
     Ok(builder.with_root_certificates(roots).with_no_client_auth())
 }
 
-fn read_root_certificates(file: &Path) -> Result<RootCertStore, TlsClientError> {
-    let certificate_error = || TlsClientError::InvalidCaFile(file.display().to_string());
-    let certificates = CertificateDer::pem_file_iter(file).map_err(|_| certificate_error())?;
+fn read_root_certificates(ca_file: &Path) -> Result<RootCertStore, TlsClientError> {
+    let certificate_error = || TlsClientError::InvalidCaFile(ca_file.display().to_string());
+    let certificates = CertificateDer::pem_file_iter(ca_file).map_err(|_| certificate_error())?;
     let certificates: Vec<_> = certificates
         .collect::<Result<_, _>>()
         .map_err(|_| certificate_error())?;

@@ -37,18 +37,21 @@ pub fn free_capacity(free_bytes_per_node: &[u64], shape: Shape) -> FreeCapacity 
 /// Stripes must also survive a [minimum number of disk failures](Tolerance::required_when_full). In
 /// a small cluster, a few full disks can therefore stop writes even though every node has free
 /// space.
-pub fn free_capacity_by_disk(disk_free_by_node: &[Vec<u64>], shape: Shape) -> FreeCapacity {
+pub fn free_capacity_by_disk(disk_free_bytes_by_node: &[Vec<u64>], shape: Shape) -> FreeCapacity {
     let node_free_bytes =
         |disk_free_bytes: &Vec<u64>| disk_free_bytes.iter().copied().fold(0, u64::saturating_add);
     let node_estimate = free_capacity(
-        &disk_free_by_node
+        &disk_free_bytes_by_node
             .iter()
             .map(node_free_bytes)
             .collect::<Vec<_>>(),
         shape,
     );
     let max_tolerance = Tolerance::for_disks_per_node(
-        &disk_free_by_node.iter().map(Vec::len).collect::<Vec<_>>(),
+        &disk_free_bytes_by_node
+            .iter()
+            .map(Vec::len)
+            .collect::<Vec<_>>(),
         shape,
     );
     if max_tolerance.disk_losses == max_tolerance.node_losses {
@@ -56,7 +59,7 @@ pub fn free_capacity_by_disk(disk_free_by_node: &[Vec<u64>], shape: Shape) -> Fr
     }
     let min_tolerance = max_tolerance.required_when_full();
     let disk_estimate = capacity_for_tolerances(
-        &disk_free_by_node.concat(),
+        &disk_free_bytes_by_node.concat(),
         shape,
         max_tolerance.disk_losses,
         min_tolerance.disk_losses,
@@ -74,7 +77,7 @@ pub fn free_capacity_by_disk(disk_free_by_node: &[Vec<u64>], shape: Shape) -> Fr
                 .fold(0, u64::saturating_add)
                 .min(bytes_for_shards(min_tolerance.max_shards_per_node()))
         };
-        disk_free_by_node
+        disk_free_bytes_by_node
             .iter()
             .map(usable_node_bytes)
             .fold(0, u64::saturating_add)
@@ -98,12 +101,12 @@ pub fn free_capacity_by_disk(disk_free_by_node: &[Vec<u64>], shape: Shape) -> Fr
 /// In the result, `bytes_at_full_tolerance` is what fits while stripes tolerate `max_tolerance`
 /// failures. `shard_bytes` is what fits while they tolerate at least `min_tolerance`.
 fn capacity_for_tolerances(
-    free_bytes: &[u64],
+    free_bytes_per_domain: &[u64],
     shape: Shape,
     max_tolerance: usize,
     min_tolerance: usize,
 ) -> FreeCapacity {
-    let mut remaining_free_bytes = free_bytes.to_vec();
+    let mut remaining_free_bytes = free_bytes_per_domain.to_vec();
     remaining_free_bytes.sort_unstable_by(|a, b| b.cmp(a));
     let mut capacity = FreeCapacity::default();
     while !remaining_free_bytes.is_empty()
@@ -140,7 +143,8 @@ fn shards_per_node(node_count: usize, shape: Shape) -> (u64, u64) {
 /// subtracts the bytes used, and sorts the slice again. The same computation applies to disks
 /// instead of nodes.
 fn fill_with_stripes(remaining_free_bytes: &mut [u64], shape: Shape) -> u64 {
-    let (base_shard_count, extra_shard_count) = shards_per_node(remaining_free_bytes.len(), shape);
+    let (base_shard_count, extra_shards_per_stripe) =
+        shards_per_node(remaining_free_bytes.len(), shape);
     let (max_free_bytes, min_free_bytes) = (
         remaining_free_bytes.first().copied().unwrap_or(0),
         remaining_free_bytes.last().copied().unwrap_or(0),
@@ -165,7 +169,7 @@ fn fill_with_stripes(remaining_free_bytes: &mut [u64], shape: Shape) -> u64 {
             .iter()
             .map(|free_bytes| extra_shard_bytes(*free_bytes, bytes_per_shard, reserved_bytes))
             .sum::<u128>()
-            >= u128::from(bytes_per_shard) * u128::from(extra_shard_count)
+            >= u128::from(bytes_per_shard) * u128::from(extra_shards_per_stripe)
     };
     let bytes_per_shard_max = (total_free_bytes / shape.total_shard_count() as u64).min(
         min_free_bytes
@@ -306,8 +310,9 @@ mod tests {
 
     /// Writes stripes one at a time over all nodes with free space, starting with the node that has
     /// the most. Capacities are in shards. Returns the number of stripes written.
-    fn simulate_fill(free_bytes: &[u64]) -> u64 {
-        let (mut remaining_shard_capacity, mut stripe_count) = (free_bytes.to_vec(), 0);
+    fn simulate_fill(shard_capacity_per_node: &[u64]) -> u64 {
+        let (mut remaining_shard_capacity, mut stripe_count) =
+            (shard_capacity_per_node.to_vec(), 0);
         loop {
             remaining_shard_capacity.sort_unstable_by(|a, b| b.cmp(a));
             let node_count = remaining_shard_capacity
@@ -316,7 +321,7 @@ mod tests {
                 .count();
             if node_count == 0
                 || tolerance_with_even_spread(node_count, Shape::FULL)
-                    < min_node_tolerance(free_bytes.len(), Shape::FULL)
+                    < min_node_tolerance(shard_capacity_per_node.len(), Shape::FULL)
             {
                 return stripe_count;
             }

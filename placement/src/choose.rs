@@ -79,13 +79,13 @@ impl ClusterMap {
         let mut shard_lists_longest_first: Vec<Vec<ShardIndex>> =
             shards_by_node.into_values().collect();
         shard_lists_longest_first.sort_by_key(|shards| Reverse(shards.len()));
-        let even_share = |node_rank: usize| {
+        let even_shard_share = |node_rank: usize| {
             shard_count / node_count + usize::from(node_rank < shard_count % node_count)
         };
         shard_lists_longest_first
             .into_iter()
             .enumerate()
-            .flat_map(|(node_rank, shards)| shards.into_iter().skip(even_share(node_rank)))
+            .flat_map(|(node_rank, shards)| shards.into_iter().skip(even_shard_share(node_rank)))
             .collect()
     }
 
@@ -106,7 +106,7 @@ impl ClusterMap {
         free_fraction: impl Fn(DiskId) -> u64,
         seed: u64,
     ) -> Option<Vec<(ShardIndex, DiskId)>> {
-        let locate_disk = |id: DiskId, disk: &Disk| {
+        let location_if_up = |id: DiskId, disk: &Disk| {
             let node = self
                 .nodes
                 .get(&disk.node)
@@ -118,14 +118,14 @@ impl ClusterMap {
             })
         };
         let weighted_locations = self.disks.iter().filter_map(|(&id, disk)| {
-            let location = locate_disk(id, disk)?;
+            let location = location_if_up(id, disk)?;
             let selection_weight = u64::from(disk.weight.max(1)).saturating_mul(free_fraction(id));
             (selection_weight > 0).then_some((location, selection_weight))
         });
         let weighted_locations: Vec<(DiskLocation<'_>, u64)> = weighted_locations.collect();
         let used_locations = other_disks
             .iter()
-            .filter_map(|disk_id| locate_disk(*disk_id, self.disks.get(disk_id)?));
+            .filter_map(|disk_id| location_if_up(*disk_id, self.disks.get(disk_id)?));
         let mut used_locations: Vec<DiskLocation<'_>> = used_locations.collect();
         shards_to_place
             .iter()

@@ -20,16 +20,16 @@ pub struct MapDelta {
     from_epoch: Epoch,
     to_epoch: Epoch,
     /// Added or changed nodes; `None` for removed ones.
-    nodes: BTreeMap<NodeId, Option<Node>>,
+    changed_nodes: BTreeMap<NodeId, Option<Node>>,
     /// Added or changed disks; `None` for removed disks.
-    disks: BTreeMap<DiskId, Option<Disk>>,
+    changed_disks: BTreeMap<DiskId, Option<Disk>>,
     /// Number of placement groups in the new map.
     group_count: u32,
     /// New or changed slots, ordered by placement group and shard index. A slot assigns one shard
     /// index of a placement group to a disk.
     changed_slots: Vec<ChangedSlot>,
     /// Checksum of the new map.
-    checksum: u64,
+    new_map_checksum: u64,
 }
 
 /// The new value of one placement group slot.
@@ -75,11 +75,11 @@ impl MapDelta {
         Self {
             from_epoch: old_map.epoch,
             to_epoch: new_map.epoch,
-            nodes: diff_entries(&old_map.nodes, &new_map.nodes),
-            disks: diff_entries(&old_map.disks, &new_map.disks),
+            changed_nodes: diff_entries(&old_map.nodes, &new_map.nodes),
+            changed_disks: diff_entries(&old_map.disks, &new_map.disks),
             group_count: new_map.groups.len() as u32,
             changed_slots,
-            checksum: map_checksum(new_map),
+            new_map_checksum: map_checksum(new_map),
         }
     }
 
@@ -107,7 +107,7 @@ impl MapDelta {
         let (mut map, mut expected_checksum): (ClusterMap, Option<u64>) = (old_map.clone(), None);
         for delta in deltas {
             delta.apply_without_checksum(&mut map)?;
-            expected_checksum = Some(delta.checksum);
+            expected_checksum = Some(delta.new_map_checksum);
         }
         match expected_checksum {
             Some(expected_checksum) if map_checksum(&map) != expected_checksum => {
@@ -145,8 +145,8 @@ impl MapDelta {
             placement_group.ok_or(DeltaError::ChecksumMismatch)?.slots[shard_index.get()]
                 .clone_from(slot);
         }
-        apply_entry_changes(&mut map.nodes, &self.nodes);
-        apply_entry_changes(&mut map.disks, &self.disks);
+        apply_entry_changes(&mut map.nodes, &self.changed_nodes);
+        apply_entry_changes(&mut map.disks, &self.changed_disks);
         map.epoch = self.to_epoch;
         Ok(())
     }
@@ -244,7 +244,11 @@ mod tests {
         new_map.nodes.get_mut(&NodeId(7)).unwrap().state = NodeState::Down;
         let delta = MapDelta::between(&old_map, &new_map);
         assert_eq!(delta.apply(&old_map).as_ref(), Ok(&new_map));
-        assert!(delta.changed_slots.is_empty() && delta.disks.is_empty() && delta.nodes.len() == 1);
+        assert!(
+            delta.changed_slots.is_empty()
+                && delta.changed_disks.is_empty()
+                && delta.changed_nodes.len() == 1
+        );
         let mut later_map = ClusterMap {
             epoch: Epoch(9),
             ..new_map.clone()
@@ -275,16 +279,16 @@ mod tests {
         new_map.nodes.remove(&NodeId(3));
         let delta = MapDelta::between(&old_map, &new_map);
         assert_eq!(delta.apply(&new_map), Err(DeltaError::EpochMismatch));
-        let mut different_base = old_map.clone();
-        different_base.disks.get_mut(&DiskId(4)).unwrap().weight += 1;
+        let mut different_old_map = old_map.clone();
+        different_old_map.disks.get_mut(&DiskId(4)).unwrap().weight += 1;
         assert_eq!(
-            delta.apply(&different_base),
+            delta.apply(&different_old_map),
             Err(DeltaError::ChecksumMismatch)
         );
-        let mut different_base = old_map.clone();
-        different_base.groups.truncate(10);
+        let mut different_old_map = old_map.clone();
+        different_old_map.groups.truncate(10);
         assert_eq!(
-            delta.apply(&different_base),
+            delta.apply(&different_old_map),
             Err(DeltaError::ChecksumMismatch)
         );
         let oversized_delta = MapDelta {

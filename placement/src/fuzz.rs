@@ -12,8 +12,8 @@ use tenfour_types::{
 
 /// Maps with more groups or disks than these limits skip the rebalancing check, which would be too
 /// slow for millions of fuzz runs.
-const REPLAN_GROUPS_MAX: usize = 8;
-const REPLAN_DISKS_MAX: usize = 32;
+const REBALANCE_GROUPS_MAX: usize = 8;
+const REBALANCE_DISKS_MAX: usize = 32;
 
 /// Decodes `bytes` as a cluster map and checks the map's invariants. Returns whether `bytes` could
 /// be decoded.
@@ -28,8 +28,8 @@ pub fn map(bytes: &[u8]) -> bool {
     );
     assert_eq!(ClusterMap::from_bytes(&encoded).as_ref(), Ok(&map));
     exercise_queries(&map, bytes.len() as u64);
-    if map.groups.len() <= REPLAN_GROUPS_MAX && map.disks.len() <= REPLAN_DISKS_MAX {
-        check_replan(&map);
+    if map.groups.len() <= REBALANCE_GROUPS_MAX && map.disks.len() <= REBALANCE_DISKS_MAX {
+        check_rebalancing(&map);
     }
     true
 }
@@ -47,13 +47,13 @@ fn exercise_queries(map: &ClusterMap, seed: u64) {
         .flat_map(|placement_group| &placement_group.slots)
         .map(|slot| slot.disk)
         .collect();
-    for absent_shards in [&all_shards[..1], &all_shards[3..7], &all_shards[..]] {
+    for shards_to_place in [&all_shards[..1], &all_shards[3..7], &all_shards[..]] {
         for (index, disk) in map
-            .choose_substitutes(&group_disks, absent_shards, |_| 1, seed)
+            .choose_substitutes(&group_disks, shards_to_place, |_| 1, seed)
             .into_iter()
             .flatten()
         {
-            assert!(absent_shards.contains(&index) && map.is_usable(disk));
+            assert!(shards_to_place.contains(&index) && map.is_usable(disk));
         }
     }
     for group_id in [group_id, PlacementGroupId(u32::MAX)] {
@@ -110,7 +110,7 @@ fn stripe_with_override(map: &ClusterMap, group: PlacementGroupId) -> StripeRow 
 ///   if one exists;
 /// - `reassign_lost_slots` moves shards only to eligible disks;
 /// - `next_moves` agrees with `rebalance`.
-fn check_replan(map: &ClusterMap) {
+fn check_rebalancing(map: &ClusterMap) {
     let rebalanced_groups = rebalance(&map.groups, map);
     assert_eq!(rebalanced_groups.len(), map.groups.len());
     let moves = crate::moves_between(&map.groups, &rebalanced_groups);
@@ -120,9 +120,9 @@ fn check_replan(map: &ClusterMap) {
         disk.state != crate::DiskState::Up
             || node.is_none_or(|node| node.state == crate::NodeState::Out)
     });
-    let is_eligible = |id| {
+    let is_eligible = |disk_id| {
         map.disks
-            .get(id)
+            .get(disk_id)
             .is_some_and(|disk| disk.state == crate::DiskState::Up)
     };
     let reassignment_moves =

@@ -61,23 +61,23 @@ impl ClusterMap {
     }
 }
 
-/// Returns the next batch of moves, sized so that about `max_concurrent` slots are moving at once.
+/// Returns the next batch of moves, sized so that about `max_concurrent_moves` slots are moving at once.
 /// Placement groups that tolerate the fewest node losses come first.
-pub fn next_moves(map: &ClusterMap, max_concurrent: usize) -> PendingMoves {
+pub fn next_moves(map: &ClusterMap, max_concurrent_moves: usize) -> PendingMoves {
     select_moves(
         map,
-        max_concurrent.saturating_sub(map.moving_slot_count()),
+        max_concurrent_moves.saturating_sub(map.moving_slot_count()),
         |_| true,
     )
 }
 
-/// Returns a few extra moves, to be started although `max_concurrent` slots are already moving. The
+/// Returns a few extra moves, to be started although `max_concurrent_moves` slots are already moving. The
 /// extra moves keep rebalancing going while other moves are stuck on full disks or unreadable
 /// stripes.
 ///
-/// To bound the total, each disk has a limit on incoming slots: half of `max_concurrent`, divided
+/// To bound the total, each disk has a limit on incoming slots: half of `max_concurrent_moves`, divided
 /// by the number of disks. A disk that has reached this limit receives no extra moves.
-pub fn moves_beyond_limit(map: &ClusterMap, max_concurrent: usize) -> PendingMoves {
+pub fn moves_beyond_limit(map: &ClusterMap, max_concurrent_moves: usize) -> PendingMoves {
     let mut incoming_slot_counts: BTreeMap<DiskId, usize> = BTreeMap::new();
     let moving_slots = map
         .groups
@@ -85,13 +85,17 @@ pub fn moves_beyond_limit(map: &ClusterMap, max_concurrent: usize) -> PendingMov
         .flat_map(|placement_group| &placement_group.slots)
         .filter(|slot| !slot.sources.is_empty());
     moving_slots.for_each(|slot| *incoming_slot_counts.entry(slot.disk).or_default() += 1);
-    let max_incoming = max_concurrent / 2 / map.disks.len().max(1);
-    let has_few_incoming = |disk_id| {
+    let max_incoming_slots = max_concurrent_moves / 2 / map.disks.len().max(1);
+    let is_below_incoming_limit = |disk_id| {
         incoming_slot_counts
             .get(&disk_id)
-            .is_none_or(|slot_count| *slot_count < max_incoming)
+            .is_none_or(|slot_count| *slot_count < max_incoming_slots)
     };
-    select_moves(map, max_concurrent / EXTRA_MOVES_DIVISOR, has_few_incoming)
+    select_moves(
+        map,
+        max_concurrent_moves / EXTRA_MOVES_DIVISOR,
+        is_below_incoming_limit,
+    )
 }
 
 fn select_moves(
@@ -207,7 +211,7 @@ pub fn replace_node(map: &ClusterMap, old_node: NodeId, new_node: NodeId) -> Vec
 /// failure domains.
 pub fn move_slots_back_to_node(map: &ClusterMap, node: NodeId) -> Vec<PlacementGroup> {
     let domains = FailureDomains::for_eligible_disks(map);
-    let is_on_node = |id: &_| {
+    let is_up_on_node = |id: &_| {
         map.disks
             .get(id)
             .is_some_and(|disk| disk.node == node && disk.state == DiskState::Up)
@@ -228,7 +232,7 @@ pub fn move_slots_back_to_node(map: &ClusterMap, node: NodeId) -> Vec<PlacementG
             .filter_map(|slot| domains.disk_index_of(slot.disk))
             .for_each(|disk_index| shard_counts.add_shard(disk_index));
         for slot in &mut group.slots {
-            let Some(original_disk) = slot.sources.iter().copied().find(is_on_node) else {
+            let Some(original_disk) = slot.sources.iter().copied().find(is_up_on_node) else {
                 continue;
             };
             let (Some(current_disk_index), Some(original_disk_index)) = (

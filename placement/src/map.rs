@@ -138,7 +138,7 @@ impl ClusterMap {
 
     /// Counts the placement group slots whose current or previous disks include one of `disks`.
     pub fn count_slots_referencing(&self, disks: &[DiskId]) -> usize {
-        let references_disk = |slot: &&Slot| {
+        let references_any_disk = |slot: &&Slot| {
             std::iter::once(&slot.disk)
                 .chain(&slot.sources)
                 .any(|id| disks.contains(id))
@@ -146,7 +146,7 @@ impl ClusterMap {
         self.groups
             .iter()
             .flat_map(|group| &group.slots)
-            .filter(references_disk)
+            .filter(references_any_disk)
             .count()
     }
 
@@ -181,10 +181,10 @@ impl ClusterMap {
             .into_iter()
             .flat_map(|slot| std::iter::once(slot.disk).chain(slot.sources.iter().copied()));
         let candidates = override_disk.into_iter().chain(slot_disks);
-        let lost_disks = candidates.clone().filter(|disk| self.is_lost(*disk));
+        let poisoned_disks = candidates.clone().filter(|disk| self.is_lost(*disk));
         candidates
             .filter(|disk| !self.is_lost(*disk))
-            .chain(lost_disks)
+            .chain(poisoned_disks)
     }
 
     /// Returns the disk that the placement group assigns to a shard, even if the shard is stored
@@ -209,12 +209,12 @@ impl ClusterMap {
     /// Returns `None` unless the current disk and all previous disks are usable. Reading the slot
     /// needs all of them, because new shards are only on the current disk, and older shards may be
     /// on any previous disk.
-    pub fn guaranteed_holder(&self, slot: &Slot) -> Option<DiskId> {
+    pub fn disk_counted_for_redundancy(&self, slot: &Slot) -> Option<DiskId> {
         let mut slot_disks = std::iter::once(&slot.disk).chain(&slot.sources);
-        let holder = slot.sources.first().unwrap_or(&slot.disk);
+        let counted_disk = slot.sources.first().unwrap_or(&slot.disk);
         slot_disks
             .all(|disk| self.is_usable(*disk))
-            .then_some(*holder)
+            .then_some(*counted_disk)
     }
 
     /// Returns the number of healthy placement groups: those in which all 14 disks are usable and
@@ -342,26 +342,29 @@ mod tests {
     #[test]
     fn moving_slot_is_readable_only_if_current_and_previous_disks_are_usable() {
         let mut map = make_map();
-        let make_slot = |sources: &[u32]| Slot {
+        let make_slot = |previous_disk_ids: &[u32]| Slot {
             disk: DiskId(2),
-            sources: sources.iter().copied().map(DiskId).collect(),
+            sources: previous_disk_ids.iter().copied().map(DiskId).collect(),
         };
-        let holder_disk_id = |map: &ClusterMap, sources| {
-            map.guaranteed_holder(&make_slot(sources))
+        let counted_disk_id = |map: &ClusterMap, previous_disk_ids| {
+            map.disk_counted_for_redundancy(&make_slot(previous_disk_ids))
                 .map(|disk| disk.0)
         };
         assert_eq!(
-            (holder_disk_id(&map, &[]), holder_disk_id(&map, &[14, 9])),
+            (counted_disk_id(&map, &[]), counted_disk_id(&map, &[14, 9])),
             (Some(2), Some(14))
         );
         map.nodes.get_mut(&NodeId(9)).unwrap().state = NodeState::Down;
         assert_eq!(
-            (holder_disk_id(&map, &[14]), holder_disk_id(&map, &[14, 9])),
+            (
+                counted_disk_id(&map, &[14]),
+                counted_disk_id(&map, &[14, 9])
+            ),
             (Some(14), None)
         );
         map.nodes.get_mut(&NodeId(2)).unwrap().state = NodeState::Down;
         assert_eq!(
-            holder_disk_id(&map, &[14]),
+            counted_disk_id(&map, &[14]),
             None,
             "shards written since the move are only on the slot's new disk"
         );

@@ -60,11 +60,13 @@ impl ClusterMap {
         if row.override_for(index).is_some() || !row.overrides.iter().any(can_return_home) {
             return false;
         }
-        let tolerance_after_repair = |is_repaired: &dyn Fn(ShardIndex) -> bool| {
+        let tolerance_after_moves = |is_move_complete: &dyn Fn(ShardIndex) -> bool| {
             let disk_of_shard = |index| match row.override_for(index) {
-                None if is_repaired(index) => self.home_disk_of(row, index),
+                None if is_move_complete(index) => self.home_disk_of(row, index),
                 Some(override_disk) => Some(override_disk),
-                None => self.guaranteed_holder(self.placement_group(row.group)?.slot(index)),
+                None => {
+                    self.disk_counted_for_redundancy(self.placement_group(row.group)?.slot(index))
+                }
             };
             let shard_disks = row
                 .shards()
@@ -77,8 +79,9 @@ impl ClusterMap {
         };
         // The placement group's other moves may complete before or after this one, so take the
         // worse of the two cases.
-        tolerance_after_repair(&|other| other == index).min(tolerance_after_repair(&|_| true))
-            < tolerance_after_repair(&|_| false)
+        tolerance_after_moves(&|other_index| other_index == index)
+            .min(tolerance_after_moves(&|_| true))
+            < tolerance_after_moves(&|_| false)
     }
 
     /// Returns new disks for misplaced shards that cannot return to their home disks. The result is
@@ -173,7 +176,7 @@ impl ClusterMap {
         })?;
         let other_disks: Vec<DiskId> = row
             .shards()
-            .filter(|other| *other != index)
+            .filter(|other_index| *other_index != index)
             .filter_map(disk_of_shard)
             .collect();
         let free_fraction = |disk| u64::from(has_space(disk));
@@ -320,9 +323,9 @@ mod tests {
             [],
             "shards on a node that is down but not out must not move"
         );
-        for state in [DiskState::Poisoned, DiskState::Out] {
+        for disk_state in [DiskState::Poisoned, DiskState::Out] {
             map.nodes.get_mut(&NodeId(15)).unwrap().state = NodeState::Up;
-            map.disks.get_mut(&DiskId(15)).unwrap().state = state;
+            map.disks.get_mut(&DiskId(15)).unwrap().state = disk_state;
             let moves = plan_moves(&map);
             assert!(
                 matches!(moves[..], [(moved_index, DiskId(16 | 17))] if moved_index == index),
@@ -397,9 +400,9 @@ mod tests {
             };
             let index = ShardIndex::all().find(is_on_node_1).unwrap();
             // The stripe's other shards were stored on their home disks, before the node failed.
-            let other_indexes = ShardIndex::all().filter(|other| *other != index);
+            let other_indexes = ShardIndex::all().filter(|other_index| *other_index != index);
             let other_disks: Vec<DiskId> = other_indexes
-                .filter_map(|other| old_map.home_disk_of(&stripe_at_home, other))
+                .filter_map(|other_index| old_map.home_disk_of(&stripe_at_home, other_index))
                 .collect();
             let free_fraction = |disk| u64::from(disk != DiskId(1));
             let (_, disk) = old_map
@@ -416,14 +419,14 @@ mod tests {
                     continue;
                 }
                 reduced_tolerance_count += 1;
-                let mut repaired_map = map.clone();
-                repaired_map.groups[group.0 as usize].slots[moving_index.get()]
+                let mut map_after_move = map.clone();
+                map_after_move.groups[group.0 as usize].slots[moving_index.get()]
                     .sources
                     .clear();
                 assert_eq!(
                     (
                         map.redundancy(&row).node_tolerance,
-                        repaired_map.redundancy(&row).node_tolerance
+                        map_after_move.redundancy(&row).node_tolerance
                     ),
                     (Some(1), Some(0))
                 );

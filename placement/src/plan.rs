@@ -34,10 +34,10 @@ use tenfour_types::{DiskId, Shape, ShardIndex};
 
 /// Once a slot has this many previous disks ([`Slot::sources`]), it no longer moves just to improve
 /// balance.
-const MOVABLE_SLOT_SOURCES_MAX: usize = 4;
+const MOVABLE_PREVIOUS_DISKS_MAX: usize = 4;
 /// Loads within 1/16 of each other count as balanced. Exact balance can take nearly 50% more moves
 /// if racks have unequal sizes, because that restricts which disks can exchange slots.
-const BALANCE_TOLERANCE_DIVISOR: u64 = 16;
+const BALANCE_MARGIN_DIVISOR: u64 = 16;
 /// Maximum length of a chain of slot moves that takes load off one disk.
 const MOVE_CHAIN_LENGTH_MAX: usize = 3;
 /// Maximum number of balancing rounds. Typically the second round moves few slots, and the last
@@ -102,7 +102,7 @@ pub fn rebalance(old_groups: &[PlacementGroup], map: &ClusterMap) -> Vec<Placeme
             group
                 .slots
                 .each_ref()
-                .map(|slot| slot.sources.len() < MOVABLE_SLOT_SOURCES_MAX)
+                .map(|slot| slot.sources.len() < MOVABLE_PREVIOUS_DISKS_MAX)
         })
         .collect();
     groups_from_table(
@@ -252,7 +252,7 @@ impl<'a> PlacementTable<'a> {
                         .unwrap_or_else(|| self.best_disk_for(group_index, &shard_counts));
                     shard_counts.add_shard(disk_index);
                     self.assign_slot((group_index, shard_index), disk_index);
-                    ranking.add_slot(disk_index, self.slot_counts[disk_index] - 1);
+                    ranking.record_added_slot(disk_index, self.slot_counts[disk_index] - 1);
                 }
             }
             self.remove_row_counts(group_index, &mut shard_counts);
@@ -271,9 +271,13 @@ impl<'a> PlacementTable<'a> {
                 ]),
             )
         };
-        let by_load_then_draw = |&(a, draw_a): &(usize, u64), &(b, draw_b): &(usize, u64)| {
-            self.cmp_load((a, self.slot_counts[a] + 1), (b, self.slot_counts[b] + 1))
-                .then(draw_a.cmp(&draw_b))
+        let by_load_then_draw = |&(disk_a, draw_a): &(usize, u64),
+                                 &(disk_b, draw_b): &(usize, u64)| {
+            self.cmp_load(
+                (disk_a, self.slot_counts[disk_a] + 1),
+                (disk_b, self.slot_counts[disk_b] + 1),
+            )
+            .then(draw_a.cmp(&draw_b))
         };
         let least_crowded_disks = shard_counts
             .least_crowded()
@@ -323,9 +327,12 @@ impl<'a> PlacementTable<'a> {
             ))
         };
         let (shard_index, current_disk, _) = (0..TOTAL_SHARDS).filter_map(evaluate_move).max_by(
-            |(_, a, gain_a), (_, b, gain_b)| {
+            |(_, disk_a, gain_a), (_, disk_b, gain_b)| {
                 gain_a.cmp(gain_b).then_with(|| {
-                    self.cmp_load((*a, self.slot_counts[*a]), (*b, self.slot_counts[*b]))
+                    self.cmp_load(
+                        (*disk_a, self.slot_counts[*disk_a]),
+                        (*disk_b, self.slot_counts[*disk_b]),
+                    )
                 })
             },
         )?;
@@ -346,38 +353,39 @@ impl<'a> PlacementTable<'a> {
             return;
         }
         let mut shard_counts = ShardCounts::new(self.domains);
-        let stored_positions = || shape.shards().map(ShardIndex::get);
-        stored_positions()
-            .for_each(|position| shard_counts.add_shard(self.rows[group_index][position] as usize));
+        let stored_shard_indexes = || shape.shards().map(ShardIndex::get);
+        stored_shard_indexes().for_each(|shard_index| {
+            shard_counts.add_shard(self.rows[group_index][shard_index] as usize);
+        });
         loop {
             let row = self.rows[group_index].map(|disk_index| disk_index as usize);
             let accepts_new_slots =
-                |position: &usize| self.domains.disks[row[*position]].accepts_new_slots;
+                |shard_index: &usize| self.domains.disks[row[*shard_index]].accepts_new_slots;
             let mut candidate_swaps = Vec::new();
-            for stored_position in stored_positions().filter(accepts_new_slots) {
-                shard_counts.remove_shard(row[stored_position]);
-                for omitted_position in
+            for stored_index in stored_shard_indexes().filter(accepts_new_slots) {
+                shard_counts.remove_shard(row[stored_index]);
+                for omitted_index in
                     (shape.data_shard_count()..DATA_SHARDS).filter(accepts_new_slots)
                 {
                     let gain = spread_gain(
-                        shard_counts.crowding(row[stored_position]),
-                        shard_counts.crowding(row[omitted_position]),
+                        shard_counts.crowding(row[stored_index]),
+                        shard_counts.crowding(row[omitted_index]),
                     );
-                    let are_moving = [stored_position, omitted_position]
-                        .map(|position| self.is_moved_by_this_plan((group_index, position)));
-                    candidate_swaps.push((gain, are_moving, stored_position, omitted_position));
+                    let are_already_moved = [stored_index, omitted_index]
+                        .map(|shard_index| self.is_moved_by_this_plan((group_index, shard_index)));
+                    candidate_swaps.push((gain, are_already_moved, stored_index, omitted_index));
                 }
-                shard_counts.add_shard(row[stored_position]);
+                shard_counts.add_shard(row[stored_index]);
             }
             let best_swap = candidate_swaps.into_iter().max();
-            let Some((_, _, stored_position, omitted_position)) =
+            let Some((_, _, stored_index, omitted_index)) =
                 best_swap.filter(|(gain, ..)| *gain > (0, 0, 0))
             else {
                 return;
             };
-            shard_counts.remove_shard(row[stored_position]);
-            shard_counts.add_shard(row[omitted_position]);
-            self.rows[group_index].swap(stored_position, omitted_position);
+            shard_counts.remove_shard(row[stored_index]);
+            shard_counts.add_shard(row[omitted_index]);
+            self.rows[group_index].swap(stored_index, omitted_index);
         }
     }
 
@@ -418,9 +426,12 @@ impl<'a> PlacementTable<'a> {
     }
 
     fn most_loaded_disk(&self, is_disk_stuck: &[bool]) -> Option<usize> {
-        let by_load = |&a: &usize, &b: &usize| {
-            self.cmp_load((a, self.slot_counts[a]), (b, self.slot_counts[b]))
-                .then(b.cmp(&a))
+        let by_load = |&disk_a: &usize, &disk_b: &usize| {
+            self.cmp_load(
+                (disk_a, self.slot_counts[disk_a]),
+                (disk_b, self.slot_counts[disk_b]),
+            )
+            .then(disk_b.cmp(&disk_a))
         };
         (0..self.slot_counts.len())
             .filter(|&disk| !is_disk_stuck[disk] && self.slot_counts[disk] > 0)
@@ -438,9 +449,9 @@ impl<'a> PlacementTable<'a> {
         let mut predecessors: Vec<Option<(usize, SlotPosition)>> =
             vec![None; self.slot_counts.len()];
         let mut unvisited_by_rack = self.domains.disks_by_rack();
-        unvisited_by_rack.retain_mut(|(_, unvisited)| {
-            unvisited.retain(|disk| *disk != source_disk);
-            !unvisited.is_empty()
+        unvisited_by_rack.retain_mut(|(_, unvisited_disks)| {
+            unvisited_disks.retain(|disk| *disk != source_disk);
+            !unvisited_disks.is_empty()
         });
         let mut frontier = vec![source_disk];
         let mut shard_counts = ShardCounts::new(self.domains);
@@ -458,9 +469,12 @@ impl<'a> PlacementTable<'a> {
                     },
                 );
             }
-            let by_load = |&&a: &&usize, &&b: &&usize| {
-                self.cmp_load((a, self.slot_counts[a]), (b, self.slot_counts[b]))
-                    .then(a.cmp(&b))
+            let by_load = |&&disk_a: &&usize, &&disk_b: &&usize| {
+                self.cmp_load(
+                    (disk_a, self.slot_counts[disk_a]),
+                    (disk_b, self.slot_counts[disk_b]),
+                )
+                .then(disk_a.cmp(&disk_b))
             };
             if let Some(&best_disk) = next_frontier
                 .iter()
@@ -489,15 +503,16 @@ impl<'a> PlacementTable<'a> {
         mut visit: impl FnMut(usize, SlotPosition),
     ) {
         let mut matching_disks = Vec::new();
-        for want_moving in [true, false] {
-            for &slot_position in slots_by_disk[from_disk]
-                .iter()
-                .filter(|&&slot_position| self.is_moved_by_this_plan(slot_position) == want_moving)
-            {
+        for want_already_moved in [true, false] {
+            for &slot_position in slots_by_disk[from_disk].iter().filter(|&&slot_position| {
+                self.is_moved_by_this_plan(slot_position) == want_already_moved
+            }) {
                 if unvisited_by_rack.is_empty() {
                     return;
                 }
-                if !self.may_move_for_balance[slot_position.0][slot_position.1] && !want_moving {
+                if !self.may_move_for_balance[slot_position.0][slot_position.1]
+                    && !want_already_moved
+                {
                     continue;
                 }
                 let row = self.rows[slot_position.0].map(|disk_index| disk_index as usize);
@@ -507,17 +522,16 @@ impl<'a> PlacementTable<'a> {
                 // For speed, consider only racks that hold as many of the row's other shards as the
                 // rack of `from_disk` does. If racks have unequal sizes, this usually excludes most
                 // disks.
-                for (_, rack_disks) in unvisited_by_rack
-                    .iter_mut()
-                    .filter(|(rack, _)| shard_counts.shards_in_rack(*rack) == crowding.1)
-                {
+                for (_, rack_disks) in unvisited_by_rack.iter_mut().filter(|(rack_index, _)| {
+                    shard_counts.shards_in_rack(*rack_index) == crowding.1
+                }) {
                     matching_disks.extend(
                         rack_disks
                             .extract_if(.., |to_disk| shard_counts.crowding(*to_disk) == crowding),
                     );
                 }
                 if !matching_disks.is_empty() {
-                    unvisited_by_rack.retain(|(_, unvisited)| !unvisited.is_empty());
+                    unvisited_by_rack.retain(|(_, unvisited_disks)| !unvisited_disks.is_empty());
                 }
                 matching_disks.sort_unstable();
                 matching_disks
@@ -536,13 +550,13 @@ impl<'a> PlacementTable<'a> {
 
     /// Whether moving one slot from `from_disk` to `to_disk` improves the balance. After the move,
     /// `to_disk` must still be less loaded than `from_disk` is now, by a margin of one part in
-    /// `BALANCE_TOLERANCE_DIVISOR`.
+    /// `BALANCE_MARGIN_DIVISOR`.
     fn improves_balance(&self, from_disk: usize, to_disk: usize) -> bool {
         let new_slot_count = self.slot_counts[to_disk] + 1;
         self.cmp_load(
             (
                 to_disk,
-                new_slot_count + new_slot_count / BALANCE_TOLERANCE_DIVISOR,
+                new_slot_count + new_slot_count / BALANCE_MARGIN_DIVISOR,
             ),
             (from_disk, self.slot_counts[from_disk]),
         )
@@ -550,8 +564,13 @@ impl<'a> PlacementTable<'a> {
     }
 
     /// Compares the loads (slots per unit of weight) of two disks, each given with a slot count.
-    fn cmp_load(&self, (a, slots_a): (usize, u64), (b, slots_b): (usize, u64)) -> Ordering {
-        (slots_a * self.domains.disks[b].weight).cmp(&(slots_b * self.domains.disks[a].weight))
+    fn cmp_load(
+        &self,
+        (disk_a, slots_a): (usize, u64),
+        (disk_b, slots_b): (usize, u64),
+    ) -> Ordering {
+        (slots_a * self.domains.disks[disk_b].weight)
+            .cmp(&(slots_b * self.domains.disks[disk_a].weight))
     }
 
     fn is_moved_by_this_plan(&self, (group_index, shard_index): SlotPosition) -> bool {

@@ -59,14 +59,14 @@ impl<'a> DiskRanking<'a> {
     }
 
     /// Records that an open disk has gained one slot.
-    pub(crate) fn add_slot(&mut self, disk_index: usize, previous_slot_count: u64) {
+    pub(crate) fn record_added_slot(&mut self, disk_index: usize, previous_slot_count: u64) {
         let old_load =
             load_with_one_more_slot(previous_slot_count, self.domains.disks[disk_index].weight);
         if let Some(same_load_disks) = self.disks_by_load.get_mut(&old_load) {
             let position = self.position_in_load_list[disk_index];
             same_load_disks.swap_remove(position);
-            if let Some((_, moved_index)) = same_load_disks.get(position) {
-                self.position_in_load_list[*moved_index as usize] = position;
+            if let Some((_, moved_disk_index)) = same_load_disks.get(position) {
+                self.position_in_load_list[*moved_disk_index as usize] = position;
             }
             if same_load_disks.is_empty() {
                 self.disks_by_load.remove(&old_load);
@@ -87,8 +87,12 @@ impl<'a> DiskRanking<'a> {
                 true => u64::MAX / same_load_disks.len() as u64 * needed_count as u64,
                 false => u64::MAX,
             };
-            let disks_with_draws = same_load_disks.iter().map(|&(id, disk_index)| {
-                (load_rank, hash_combine(group_hash, id.0.into()), disk_index)
+            let disks_with_draws = same_load_disks.iter().map(|&(disk_id, disk_index)| {
+                (
+                    load_rank,
+                    hash_combine(group_hash, disk_id.0.into()),
+                    disk_index,
+                )
             });
             self.candidates
                 .extend(disks_with_draws.filter(|(_, draw, _)| *draw <= max_draw));

@@ -56,7 +56,7 @@ impl ClusterMap {
     fn usable_disk_of_shard(&self, row: &StripeRow, index: ShardIndex) -> Option<DiskId> {
         match row.override_for(index) {
             Some(override_disk) => Some(override_disk).filter(|disk| self.is_usable(*disk)),
-            None => self.guaranteed_holder(self.placement_group(row.group)?.slot(index)),
+            None => self.disk_counted_for_redundancy(self.placement_group(row.group)?.slot(index)),
         }
     }
 }
@@ -64,12 +64,12 @@ impl ClusterMap {
 /// Returns how many node losses a stripe survives in the worst case, given the node of each shard.
 /// `None` if too few shards are left to read the stripe.
 pub fn node_tolerance(shard_nodes: impl Iterator<Item = NodeId>, shape: Shape) -> Option<usize> {
-    losses_survived(shard_nodes, shape)
+    survivable_loss_count(shard_nodes, shape)
 }
 
 /// Like `node_tolerance`, but for any kind of failure domain. Takes the failure domain of each
 /// shard.
-pub(crate) fn losses_survived<D: Ord>(
+pub(crate) fn survivable_loss_count<D: Ord>(
     shard_domains: impl Iterator<Item = D>,
     shape: Shape,
 ) -> Option<usize> {
@@ -84,7 +84,7 @@ pub(crate) fn losses_survived<D: Ord>(
     let survivable_losses = shard_counts.into_iter().take_while(|shard_count| {
         spare_shard_count
             .checked_sub(*shard_count)
-            .inspect(|remaining| spare_shard_count = *remaining)
+            .inspect(|remaining_spare_count| spare_shard_count = *remaining_spare_count)
             .is_some()
     });
     Some(survivable_losses.count())
@@ -224,13 +224,13 @@ mod tests {
         let home_disk = map
             .home_disk_of(&sample_stripe(), ShardIndex::new(3).unwrap())
             .unwrap();
-        let neighbor_disk = map
+        let other_shard_disk = map
             .home_disk_of(&sample_stripe(), ShardIndex::new(4).unwrap())
             .unwrap();
-        assert_ne!(home_disk, neighbor_disk);
+        assert_ne!(home_disk, other_shard_disk);
         let overrides = vec![PlacementOverride {
             index: ShardIndex::new(3).unwrap(),
-            disk: neighbor_disk,
+            disk: other_shard_disk,
         }];
         let redundancy = map.redundancy(&StripeRow {
             overrides,

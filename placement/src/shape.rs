@@ -60,9 +60,9 @@ impl ClusterMap {
     /// Like [`Self::intended_node_tolerance`], but excludes nodes whose disks have all failed. This
     /// is the highest tolerance that the placement groups can reach until those disks are replaced.
     pub(crate) fn attainable_node_tolerance(&self) -> usize {
-        let is_member = |node: &_| {
+        let is_member = |node_id: &_| {
             self.nodes
-                .get(node)
+                .get(node_id)
                 .is_some_and(|node| node.state != NodeState::Out)
         };
         let working_nodes: BTreeSet<_> = self
@@ -79,7 +79,7 @@ impl ClusterMap {
     /// is down or if all its disks have failed, because a temporary failure must not change the
     /// shape.
     fn count_member_nodes(&self, max_count: usize) -> usize {
-        let (mut member_nodes, mut nodes_with_failed_disk, mut nodes_with_inactive_disk) =
+        let (mut member_nodes, mut nodes_with_poisoned_disk, mut nodes_with_inactive_disk) =
             (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
         for disk in self.disks.values() {
             if self
@@ -91,7 +91,7 @@ impl ClusterMap {
             }
             match disk.state {
                 DiskState::Up => member_nodes.insert(disk.node),
-                DiskState::Poisoned => nodes_with_failed_disk.insert(disk.node),
+                DiskState::Poisoned => nodes_with_poisoned_disk.insert(disk.node),
                 DiskState::Draining | DiskState::Held | DiskState::Out => {
                     nodes_with_inactive_disk.insert(disk.node)
                 }
@@ -100,7 +100,7 @@ impl ClusterMap {
                 return max_count;
             }
         }
-        member_nodes.extend(nodes_with_failed_disk.difference(&nodes_with_inactive_disk));
+        member_nodes.extend(nodes_with_poisoned_disk.difference(&nodes_with_inactive_disk));
         member_nodes.len().min(max_count)
     }
 }
@@ -115,10 +115,10 @@ mod tests {
         ShardIndex, StripeId, StripeRow, Wire,
     };
 
-    fn add_node(map: &mut ClusterMap, id: u32, disk_count: u32) {
-        let (endpoints, rack, state) = (Vec::new(), format!("r{}", id % 2), NodeState::Up);
+    fn add_node(map: &mut ClusterMap, node_id: u32, disk_count: u32) {
+        let (endpoints, rack, state) = (Vec::new(), format!("r{}", node_id % 2), NodeState::Up);
         map.nodes.insert(
-            NodeId(id),
+            NodeId(node_id),
             Node {
                 endpoints,
                 rack,
@@ -127,11 +127,11 @@ mod tests {
         );
         for disk_number in 0..disk_count {
             let disk = Disk {
-                node: NodeId(id),
-                weight: 1 + id % 2,
+                node: NodeId(node_id),
+                weight: 1 + node_id % 2,
                 state: DiskState::Up,
             };
-            map.disks.insert(DiskId(100 * id + disk_number), disk);
+            map.disks.insert(DiskId(100 * node_id + disk_number), disk);
         }
     }
 
@@ -270,10 +270,10 @@ mod tests {
             );
             assert!(map.redundancy(&row).is_fully_redundant());
             assert!(map.stripe_tolerance(&row).unwrap().node_losses >= 1);
-            for (index, disk) in row.shards().zip([100, 200, 300, 100, 200]) {
+            for (index, disk_id) in row.shards().zip([100, 200, 300, 100, 200]) {
                 row.overrides = vec![PlacementOverride {
                     index,
-                    disk: DiskId(disk),
+                    disk: DiskId(disk_id),
                 }];
                 assert!(!map.should_stay_misplaced(&row, index));
             }
@@ -307,7 +307,7 @@ mod tests {
             };
             row.overrides = row
                 .shards()
-                .zip((2..=14).map(|node| DiskId(node * 100)))
+                .zip((2..=14).map(|node_id| DiskId(node_id * 100)))
                 .map(|(index, disk)| PlacementOverride { index, disk })
                 .collect();
             assert_eq!(map.redundancy(&row).node_tolerance, Some(4));

@@ -70,19 +70,19 @@ impl FailureDomains {
 
     /// Builds the failure domains of the disks that `include_disk` selects, in disk id order.
     pub(crate) fn new(map: &ClusterMap, include_disk: impl Fn(DiskId) -> bool) -> Self {
-        let mut node_indexes = BTreeMap::new();
-        let mut rack_indexes = BTreeMap::new();
+        let mut node_index_by_id = BTreeMap::new();
+        let mut rack_index_by_name = BTreeMap::new();
         let mut disks = Vec::new();
         let mut nodes = Vec::new();
         for (&id, disk) in &map.disks {
             let Some(node) = map.nodes.get(&disk.node).filter(|_| include_disk(id)) else {
                 continue;
             };
-            let next_rack_index = rack_indexes.len();
-            let rack_index = *rack_indexes
+            let next_rack_index = rack_index_by_name.len();
+            let rack_index = *rack_index_by_name
                 .entry(node.rack.as_str())
                 .or_insert(next_rack_index);
-            let node_index = *node_indexes.entry(disk.node).or_insert_with(|| {
+            let node_index = *node_index_by_id.entry(disk.node).or_insert_with(|| {
                 nodes.push(IndexedNode {
                     rack_index,
                     open_disk_indexes: Vec::new(),
@@ -102,7 +102,7 @@ impl FailureDomains {
                 rack_index,
             });
         }
-        let mut open_nodes_per_rack = vec![0; rack_indexes.len()];
+        let mut open_nodes_per_rack = vec![0; rack_index_by_name.len()];
         for node in nodes
             .iter()
             .filter(|node| !node.open_disk_indexes.is_empty())
@@ -279,10 +279,10 @@ mod tests {
             [(1, 1), (5, 2), (14, 1), (16, 3), (40, 1), (40, 7), (40, 40)]
         {
             let mut map = ClusterMap::default();
-            for id in 0..3 * node_count {
+            for disk_id in 0..3 * node_count {
                 let (node, rack) = (
-                    NodeId(id % node_count),
-                    format!("r{}", id % node_count % rack_count),
+                    NodeId(disk_id % node_count),
+                    format!("r{}", disk_id % node_count % rack_count),
                 );
                 map.nodes.insert(
                     node,
@@ -292,31 +292,32 @@ mod tests {
                         state: NodeState::Up,
                     },
                 );
-                let state = if node.0 % 5 == 4 {
+                let disk_state = if node.0 % 5 == 4 {
                     DiskState::Draining
                 } else {
                     DiskState::Up
                 };
                 map.disks.insert(
-                    DiskId(id),
+                    DiskId(disk_id),
                     Disk {
                         node,
                         weight: 1,
-                        state,
+                        state: disk_state,
                     },
                 );
             }
             let domains = FailureDomains::for_in_service_disks(&map);
             for seed in 0..50 {
-                let (mut shard_counts, mut shard_disks) = (ShardCounts::new(&domains), Vec::new());
+                let (mut shard_counts, mut shard_disk_indexes) =
+                    (ShardCounts::new(&domains), Vec::new());
                 for step in 0..28 {
                     let random_value = hash_numbers(&[seed, step]) as usize;
                     if step % 3 == 2 {
                         shard_counts.remove_shard(
-                            shard_disks.swap_remove(random_value % shard_disks.len()),
+                            shard_disk_indexes.swap_remove(random_value % shard_disk_indexes.len()),
                         );
                     } else {
-                        shard_disks.push(random_value % domains.disks.len());
+                        shard_disk_indexes.push(random_value % domains.disks.len());
                         shard_counts.add_shard(random_value % domains.disks.len());
                     }
                     let (min_crowding, least_crowded_disks) = shard_counts.least_crowded().unwrap();

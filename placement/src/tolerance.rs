@@ -1,7 +1,7 @@
 //! Fault tolerance: how many nodes, and how many disks, a stripe or a whole cluster can lose.
 
 use crate::map::{ClusterMap, PlacementGroup, Slot};
-use crate::redundancy::{MIN_TOLERANCE_WHEN_FULL, losses_survived};
+use crate::redundancy::{MIN_TOLERANCE_WHEN_FULL, survivable_loss_count};
 use tenfour_types::limits::{PARITY_SHARDS, TOTAL_SHARDS};
 use tenfour_types::{DiskId, NodeId, PlacementOverride, Shape, StripeRow};
 
@@ -30,10 +30,10 @@ impl Tolerance {
     /// left to read the stripe.
     pub fn for_shards(shard_locations: &[(NodeId, DiskId)], shape: Shape) -> Option<Self> {
         let survivable_node_losses =
-            losses_survived(shard_locations.iter().map(|(node, _)| node), shape)?;
+            survivable_loss_count(shard_locations.iter().map(|(node, _)| node), shape)?;
         Some(Self {
             node_losses: survivable_node_losses,
-            disk_losses: losses_survived(shard_locations.iter(), shape)?,
+            disk_losses: survivable_loss_count(shard_locations.iter(), shape)?,
         })
     }
 
@@ -101,10 +101,10 @@ impl Tolerance {
     /// Whether a stripe can achieve this tolerance on nodes with these disk counts. All its shards
     /// must fit within `max_shards_per_node` and `max_shards_per_disk`.
     pub fn fits(self, disks_per_node: &[usize], shape: Shape) -> bool {
-        let node_capacity = |disk_count: &usize| {
+        let max_shards_on_node = |disk_count: &usize| {
             (disk_count * self.max_shards_per_disk()).min(self.max_shards_per_node())
         };
-        disks_per_node.iter().map(node_capacity).sum::<usize>() >= shape.total_shard_count()
+        disks_per_node.iter().map(max_shards_on_node).sum::<usize>() >= shape.total_shard_count()
     }
 }
 
@@ -171,13 +171,14 @@ impl ClusterMap {
                 shape,
             )
         };
-        let old_stripe_tolerance = tolerance_with_slot_disks(&|slot| self.guaranteed_holder(slot))?;
+        let old_stripe_tolerance =
+            tolerance_with_slot_disks(&|slot| self.disk_counted_for_redundancy(slot))?;
         if group.slots.iter().all(|slot| slot.sources.is_empty()) {
             return Some(old_stripe_tolerance);
         }
         Some(
             old_stripe_tolerance.min_with(tolerance_with_slot_disks(&|slot| {
-                self.guaranteed_holder(slot).map(|_| slot.disk)
+                self.disk_counted_for_redundancy(slot).map(|_| slot.disk)
             })?),
         )
     }
@@ -202,20 +203,20 @@ mod tests {
 
     fn make_map(disks_per_node: &[usize]) -> ClusterMap {
         let mut map = ClusterMap::default();
-        for (id, disk_count) in (1..).zip(disks_per_node) {
+        for (node_id, disk_count) in (1..).zip(disks_per_node) {
             let node = Node {
                 endpoints: Vec::new(),
                 rack: "r".to_owned(),
                 state: NodeState::Up,
             };
-            map.nodes.insert(NodeId(id), node);
+            map.nodes.insert(NodeId(node_id), node);
             for disk_number in 0..*disk_count as u32 {
-                let new_disk = Disk {
-                    node: NodeId(id),
+                let disk = Disk {
+                    node: NodeId(node_id),
                     weight: 1,
                     state: DiskState::Up,
                 };
-                map.disks.insert(DiskId(100 * id + disk_number), new_disk);
+                map.disks.insert(DiskId(100 * node_id + disk_number), disk);
             }
         }
         map.groups = plan(&map, 16);

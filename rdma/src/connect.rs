@@ -82,18 +82,15 @@ impl Domain {
         peer_endpoint: &Endpoint,
         private_data: Vec<u8>,
     ) -> Result<Connection, ConnectError> {
-        let (connection_reservation, local_context) =
-            (self.reserve_connection()?, self.local_context());
+        let (connection_reservation, local_end) = (self.reserve_connection()?, self.local_end());
         let link = match peer_endpoint {
-            Endpoint::Shm(path) => {
-                Link::Shm(shm::connect(local_context, path, private_data).await?)
-            }
+            Endpoint::Shm(path) => Link::Shm(shm::connect(local_end, path, private_data).await?),
             Endpoint::Tcp(address) => {
-                Link::Tcp(tcp::connect(local_context, *address, private_data).await?)
+                Link::Tcp(tcp::connect(local_end, *address, private_data).await?)
             }
             #[cfg(feature = "verbs")]
             Endpoint::Verbs(address) => Link::Verbs(
-                verbs::connect(local_context, self.devices()?, *address, private_data).await?,
+                verbs::connect(local_end, self.devices()?, *address, private_data).await?,
             ),
             // The next two cases cannot occur. A domain never has a provider that was not compiled
             // in, and the caller has already resolved host names.

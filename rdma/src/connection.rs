@@ -277,7 +277,7 @@ impl Connection {
         let sequence_number = self.post_chain(operations).await?;
         Ok(Completion::new(
             result_rx,
-            self.completion_notifier(sequence_number),
+            self.waiter_notifier(sequence_number),
         ))
     }
 
@@ -440,7 +440,7 @@ impl Connection {
         self.open_link.link.queue_pair()
     }
 
-    fn completion_notifier(&self, sequence_number: u64) -> Option<WaiterNotifier> {
+    fn waiter_notifier(&self, sequence_number: u64) -> Option<WaiterNotifier> {
         match self.open_link.link {
             Link::Shm(_) => Some(WaiterNotifier {
                 open_link: self.open_link.clone(),
@@ -482,7 +482,7 @@ impl Connection {
             .await?;
         Ok(Completion::new(
             result_rx,
-            self.completion_notifier(sequence_number),
+            self.waiter_notifier(sequence_number),
         ))
     }
 
@@ -497,7 +497,7 @@ impl Connection {
         if let Some(cipher) = self.queue_pair().payload_cipher() {
             let chain: Vec<_> = chain.collect();
             let queue_entry_count = sealed::encrypted_queue_entry_count(&chain);
-            if !send_queue.has_capacity(queue_entry_count) {
+            if !send_queue.has_space_for(queue_entry_count) {
                 link.request_completion(u64::MAX);
             }
             let reservation = send_queue.reserve(queue_entry_count).await?;

@@ -34,17 +34,17 @@ pub struct Domain {
 
 struct DomainState {
     /// The RDMA devices with which the pool is registered. They must be dropped before the pool.
-    /// This field is therefore declared before `local_context`, which owns the pool.
+    /// This field is therefore declared before `local_end`, which owns the pool.
     #[cfg(feature = "verbs")]
     devices: Option<Arc<verbs::DeviceSet>>,
-    local_context: LocalEnd,
+    local_end: LocalEnd,
     link_registry: Mutex<LinkRegistry>,
 }
 
 #[derive(Default)]
 struct LinkRegistry {
     links: Vec<WeakLink>,
-    reserved_count: usize,
+    connecting_count: usize,
     is_watchdog_running: bool,
 }
 
@@ -67,11 +67,11 @@ impl Domain {
         let state = Arc::new(DomainState {
             #[cfg(feature = "verbs")]
             devices: open_devices(&config, &pool)?,
-            local_context: LocalEnd { config, pool },
+            local_end: LocalEnd { config, pool },
             link_registry: Mutex::default(),
         });
         let weak_state = Arc::downgrade(&state);
-        state.local_context.pool.set_reclaim_callback(move || {
+        state.local_end.pool.set_reclaim_callback(move || {
             let state = weak_state.upgrade();
             let links = state.map(|state| {
                 state
@@ -115,11 +115,11 @@ impl Domain {
 
     /// Returns the domain's pool of registered memory.
     pub fn pool(&self) -> &Pool {
-        &self.state.local_context.pool
+        &self.state.local_end.pool
     }
 
     pub fn providers(&self) -> &[Provider] {
-        &self.state.local_context.config.providers
+        &self.state.local_end.config.providers
     }
 
     /// Whether the domain can listen on and connect to endpoints of this provider.
@@ -128,8 +128,8 @@ impl Domain {
     }
 
     /// Returns the configuration and the pool, which all of the domain's connections share.
-    pub(crate) fn local_context(&self) -> &LocalEnd {
-        &self.state.local_context
+    pub(crate) fn local_end(&self) -> &LocalEnd {
+        &self.state.local_end
     }
 
     /// Returns the domain's RDMA devices, or an error if it does not use `verbs`.
@@ -144,15 +144,15 @@ impl Domain {
     /// Reserves capacity for one connection. Fails if the domain would exceed `CONNECTIONS_MAX`.
     pub(crate) fn reserve_connection(&self) -> Result<ConnectionReservation, ConnectError> {
         let mut link_registry = self.state.link_registry.lock();
-        if link_registry.links.len() + link_registry.reserved_count >= CONNECTIONS_MAX {
+        if link_registry.links.len() + link_registry.connecting_count >= CONNECTIONS_MAX {
             link_registry
                 .links
                 .retain(|weak_link| weak_link.upgrade().is_some());
         }
-        if link_registry.links.len() + link_registry.reserved_count >= CONNECTIONS_MAX {
+        if link_registry.links.len() + link_registry.connecting_count >= CONNECTIONS_MAX {
             return Err(ConnectError::TooMany);
         }
-        link_registry.reserved_count += 1;
+        link_registry.connecting_count += 1;
         Ok(ConnectionReservation {
             domain: self.clone(),
         })
@@ -204,7 +204,7 @@ impl ConnectionReservation {
         link_registry.links.push(link.downgrade());
         if !std::mem::replace(&mut link_registry.is_watchdog_running, true) {
             let check_interval =
-                WATCHDOG_INTERVAL.min(state.local_context.config.tunables.operation_timeout / 2);
+                WATCHDOG_INTERVAL.min(state.local_end.config.tunables.operation_timeout / 2);
             tokio::spawn(run_watchdog(
                 Arc::downgrade(state),
                 check_interval.max(Duration::from_millis(10)),
@@ -216,7 +216,7 @@ impl ConnectionReservation {
 
 impl Drop for ConnectionReservation {
     fn drop(&mut self) {
-        self.domain.state.link_registry.lock().reserved_count -= 1;
+        self.domain.state.link_registry.lock().connecting_count -= 1;
     }
 }
 
@@ -263,7 +263,7 @@ async fn run_watchdog(weak_state: Weak<DomainState>, check_interval: Duration) {
                 // completed does not time out.
                 link.request_completion(0);
                 if link.queue_pair().send_queue.oldest_operation_age()
-                    > Some(state.local_context.config.tunables.operation_timeout)
+                    > Some(state.local_end.config.tunables.operation_timeout)
                 {
                     timed_out_links.push(link);
                 }
@@ -286,7 +286,7 @@ impl fmt::Debug for Domain {
         write!(
             out,
             "Domain({}, {:?}, {:?})",
-            self.state.local_context.config.name,
+            self.state.local_end.config.name,
             self.providers(),
             self.pool()
         )

@@ -167,7 +167,7 @@ impl Endpoint {
     /// Returns the endpoint to advertise to peers. `self` is the configured endpoint, and
     /// `bound_endpoint` is where the listener was actually bound. If `self` has a host name, the
     /// result is that name with the bound port. Otherwise it is `bound_endpoint`.
-    pub(crate) fn advertised_after_bind(&self, bound_endpoint: Self) -> Self {
+    pub(crate) fn endpoint_to_advertise(&self, bound_endpoint: Self) -> Self {
         match (self, bound_endpoint) {
             (Self::TcpHost(name), Self::Tcp(address)) => {
                 Self::TcpHost(name.with_port(address.port()))

@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn opening_messages_parse_but_never_authenticate() {
+    fn first_messages_parse_but_never_authenticate() {
         // Builds the handshake's first message, with a fixed nonce.
         let encode_first_message = |hello_payload: &[u8], trailing_bytes: &[u8]| {
             let hello_length = u16::try_from(hello_payload.len()).unwrap().to_le_bytes();

@@ -1,7 +1,7 @@
 //! Dispatches a connection's operations to its provider (the `shm`, `tcp` or `verbs` transport).
 
 use crate::engine::QueuePair;
-use crate::engine::grants::{AccessRight, GrantKeySource, random_key};
+use crate::engine::grants::{AccessRight, GrantKeySource, random_key_source};
 use crate::engine::send_queue::{Completer, Operation};
 use crate::memory::AdoptedMemory;
 use crate::shm::ShmLink;
@@ -99,10 +99,12 @@ impl Link {
         &self,
         adopted_memory: Option<Arc<AdoptedMemory>>,
     ) -> impl FnOnce(u64, u32, AccessRight) -> Result<GrantKeySource, GrantError> {
-        move |address, bytes, access_right| match self {
+        move |address, size_bytes, access_right| match self {
             #[cfg(feature = "verbs")]
-            Self::Verbs(link) => link.open_window(address, bytes, access_right, adopted_memory),
-            _ => random_key(address, bytes, access_right),
+            Self::Verbs(link) => {
+                link.open_window(address, size_bytes, access_right, adopted_memory)
+            }
+            _ => random_key_source(address, size_bytes, access_right),
         }
     }
 

@@ -120,7 +120,7 @@ impl Listener {
             }
         }
         let socket = socket.ok_or_else(|| to_listen_error(last_error))?;
-        let bound_endpoint = listen_endpoint.advertised_after_bind(match &socket {
+        let bound_endpoint = listen_endpoint.endpoint_to_advertise(match &socket {
             ListenSocket::Tcp(listener) => {
                 Endpoint::Tcp(listener.local_addr().map_err(to_listen_error)?)
             }
@@ -314,32 +314,32 @@ async fn authenticate_and_read_request(
     domain: Domain,
     stream: UnauthenticatedStream,
 ) -> Result<IncomingConnection, ConnectError> {
-    let cluster_key = domain.local_context().config.cluster_key.clone();
+    let cluster_key = domain.local_end().config.cluster_key.clone();
     let provider = stream.provider();
     let (session, request, stream) = match stream {
         UnauthenticatedStream::Tcp(stream) => {
-            let (session, request, pending_connection) =
-                tcp::authenticate_and_read_request(domain.local_context(), stream, &cluster_key)
+            let (session, setup_request, pending_connection) =
+                tcp::authenticate_and_read_request(domain.local_end(), stream, &cluster_key)
                     .await?;
             (
                 session,
-                request,
+                setup_request,
                 AuthenticatedStream::Tcp(pending_connection),
             )
         }
         UnauthenticatedStream::Shm(mut stream) => {
             let session = accept_session(&mut stream, &cluster_key, b"fabric").await?;
-            let (request, setup_fds) = shm::receive_request(&stream, &session.key).await?;
+            let (setup_request, setup_fds) = shm::receive_request(&stream, &session.key).await?;
             (
                 session,
-                request,
+                setup_request,
                 AuthenticatedStream::Shm(stream, setup_fds),
             )
         }
         #[cfg(feature = "verbs")]
         UnauthenticatedStream::Verbs(connect_request) => {
             let (session, setup_request, pending_connection) = verbs::accept_and_authenticate(
-                domain.local_context(),
+                domain.local_end(),
                 domain.devices()?,
                 connect_request,
                 &cluster_key,
@@ -363,7 +363,7 @@ async fn authenticate_and_read_request(
     Ok(IncomingConnection {
         domain,
         session,
-        request,
+        setup_request: request,
         stream,
     })
 }
@@ -410,18 +410,18 @@ impl AuthenticatedStream {
 pub struct IncomingConnection {
     domain: Domain,
     session: Session,
-    request: Setup,
+    setup_request: Setup,
     stream: AuthenticatedStream,
 }
 
 impl IncomingConnection {
     pub fn provider(&self) -> Provider {
-        self.request.provider
+        self.setup_request.provider
     }
 
     /// Returns the application data that the peer sent with its connection request.
     pub fn private_data(&self) -> &[u8] {
-        &self.request.private_data
+        &self.setup_request.private_data
     }
 
     /// Accepts the connection, and sends the peer `private_data` (at most 56 bytes).
@@ -453,12 +453,12 @@ impl IncomingConnection {
         }
         let Self {
             session,
-            request,
+            setup_request,
             stream,
             ..
         } = self;
         let accept_future = timeout(HANDSHAKE_TIMEOUT.scaled(), async move {
-            let local_end = domain.local_context();
+            let local_end = domain.local_end();
             let connection_reservation = match domain.reserve_connection() {
                 Ok(reservation) => reservation,
                 Err(error) => {
@@ -469,12 +469,19 @@ impl IncomingConnection {
             let link = match stream {
                 AuthenticatedStream::Tcp(pending_connection) => Link::Tcp(
                     pending_connection
-                        .accept(local_end, session, request, private_data)
+                        .accept(local_end, session, setup_request, private_data)
                         .await?,
                 ),
                 AuthenticatedStream::Shm(stream, setup_fds) => Link::Shm(
-                    shm::accept(local_end, stream, setup_fds, session, request, private_data)
-                        .await?,
+                    shm::accept(
+                        local_end,
+                        stream,
+                        setup_fds,
+                        session,
+                        setup_request,
+                        private_data,
+                    )
+                    .await?,
                 ),
                 #[cfg(feature = "verbs")]
                 AuthenticatedStream::Verbs(pending_connection) => Link::Verbs(
@@ -482,7 +489,7 @@ impl IncomingConnection {
                         local_end,
                         pending_connection,
                         session,
-                        request,
+                        setup_request,
                         private_data,
                     )
                     .await?,
@@ -496,7 +503,7 @@ impl IncomingConnection {
     pub async fn reject(self) {
         let reject_future = self
             .stream
-            .reject(self.domain.local_context(), &self.session.key);
+            .reject(self.domain.local_end(), &self.session.key);
         let reject_with_timeout = timeout(HANDSHAKE_TIMEOUT.scaled(), reject_future);
         if let Ok(Err(error)) = reject_with_timeout.await {
             tracing::debug!(%error, "failed to tell the peer that its fabric connection was rejected");
@@ -509,7 +516,7 @@ impl fmt::Debug for IncomingConnection {
         write!(
             out,
             "Incoming({} bytes of private data)",
-            self.request.private_data.len()
+            self.setup_request.private_data.len()
         )
     }
 }

@@ -237,8 +237,8 @@ mod tests {
     #[test]
     fn reads_port_state_interface_and_numa_node() {
         let root_dir = mock_sysfs(TWO_NIC_SYSFS);
-        let port_list = list_ports(root_dir.path());
-        let actual: Vec<_> = port_list
+        let ports = list_ports(root_dir.path());
+        let actual: Vec<_> = ports
             .iter()
             .map(|port| {
                 (
@@ -269,7 +269,7 @@ mod tests {
         ];
         assert_eq!(actual, expected);
         assert_eq!(
-            port_list[2].addresses().collect::<Vec<_>>(),
+            ports[2].addresses().collect::<Vec<_>>(),
             ["10.0.2.4".parse::<IpAddr>().unwrap()]
         );
     }

@@ -21,9 +21,9 @@ use std::time::{Duration, Instant};
 
 /// How long the list of ports is cached. Building it reads hundreds of small sysfs files, and a
 /// process may connect to many peers at once.
-const CACHE_TTL: Duration = Duration::from_secs(1);
+const RAILS_CACHE_TTL: Duration = Duration::from_secs(1);
 /// Destination port of the UDP socket that is connected to look up a route. Nothing is sent to it.
-const ROUTE_LOOKUP_PORT: u16 = 9;
+const ROUTE_LOOKUP_UDP_PORT: u16 = 9;
 
 /// A snapshot of the host's rails.
 pub(crate) struct Rails {
@@ -63,12 +63,12 @@ impl Rails {
         )
     }
 
-    /// Like `discover`, but cached for `CACHE_TTL`.
+    /// Like `discover`, but cached for `RAILS_CACHE_TTL`.
     fn discover_cached() -> Arc<Self> {
         static CACHE: Mutex<Option<(Instant, Arc<Rails>)>> = Mutex::new(None);
         let mut cache = CACHE.lock();
         if let Some((read_at, rails)) = &*cache
-            && read_at.elapsed() < CACHE_TTL
+            && read_at.elapsed() < RAILS_CACHE_TTL
         {
             return rails.clone();
         }
@@ -218,9 +218,9 @@ fn sort_by_route(
 }
 
 fn interface_addresses(interface_name: &str) -> Vec<IpAddr> {
-    let interfaces = get_if_addrs().unwrap_or_default().into_iter();
+    let address_entries = get_if_addrs().unwrap_or_default().into_iter();
     let matching_entries =
-        interfaces.filter(|entry| entry.name == interface_name && !entry.is_link_local());
+        address_entries.filter(|entry| entry.name == interface_name && !entry.is_link_local());
     matching_entries.map(|entry| entry.ip()).collect()
 }
 
@@ -231,7 +231,7 @@ fn source_address_for(destination: IpAddr) -> Option<IpAddr> {
         IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
     let socket = UdpSocket::bind((wildcard_address, 0)).ok()?;
-    socket.connect((destination, ROUTE_LOOKUP_PORT)).ok()?;
+    socket.connect((destination, ROUTE_LOOKUP_UDP_PORT)).ok()?;
     Some(socket.local_addr().ok()?.ip())
 }
 
@@ -279,12 +279,12 @@ mod tests {
         let rails = mock_rails(&[0, 1, 2, 3]);
         let expected: Vec<IpAddr> = vec!["10.0.1.4".parse().unwrap(), "10.0.2.4".parse().unwrap()];
         assert_eq!(rails.listen_addresses(), expected);
-        let [down_endpoint, first_endpoint, second_endpoint] =
+        let [down_endpoint, first_active_endpoint, second_active_endpoint] =
             ["verbs:10.0.3.7:1", "verbs:10.0.1.7:1", "verbs:10.0.2.7:1"];
         let peer_endpoints = [
             down_endpoint,
-            first_endpoint,
-            second_endpoint,
+            first_active_endpoint,
+            second_active_endpoint,
             "shm:/a",
             "tcp:10.0.9.7:1",
             "tcp:10.0.2.7:1",
@@ -293,7 +293,7 @@ mod tests {
         assert_eq!(
             sorted_endpoints(&rails, &peer_endpoints, 6),
             [
-                &[first_endpoint, second_endpoint, down_endpoint][..],
+                &[first_active_endpoint, second_active_endpoint, down_endpoint][..],
                 &sorted_non_verbs_endpoints
             ]
             .concat()
@@ -301,7 +301,7 @@ mod tests {
         assert_eq!(
             sorted_endpoints(&rails, &peer_endpoints, 7),
             [
-                &[second_endpoint, first_endpoint, down_endpoint][..],
+                &[second_active_endpoint, first_active_endpoint, down_endpoint][..],
                 &sorted_non_verbs_endpoints
             ]
             .concat()

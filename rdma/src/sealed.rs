@@ -34,7 +34,7 @@ pub(crate) fn encrypt_chain(
                 destination,
                 immediate,
             } => {
-                push_notice_message(
+                push_notice_as_send(
                     encryption_guard,
                     &mut encrypted_chain,
                     pending_notice.take(),
@@ -65,7 +65,7 @@ pub(crate) fn encrypt_chain(
                         Some(write_notice)
                     }
                     earlier_notice => {
-                        push_notice_message(encryption_guard, &mut encrypted_chain, earlier_notice);
+                        push_notice_as_send(encryption_guard, &mut encrypted_chain, earlier_notice);
                         None
                     }
                 };
@@ -80,11 +80,11 @@ pub(crate) fn encrypt_chain(
             Operation::Read { .. } => return Err(OperationError::LocalProtection),
         }
     }
-    push_notice_message(encryption_guard, &mut encrypted_chain, pending_notice);
+    push_notice_as_send(encryption_guard, &mut encrypted_chain, pending_notice);
     Ok(encrypted_chain)
 }
 
-fn push_notice_message(
+fn push_notice_as_send(
     encryption_guard: &mut EncryptGuard<'_>,
     encrypted_chain: &mut Vec<(Operation, Completer)>,
     pending_notice: Option<(WriteNotice, MessageBody, Completer)>,

@@ -29,7 +29,7 @@ use crate::{ClusterKey, ConnectError, Provider};
 pub(crate) const SETUP_BYTES: usize = 128;
 /// Length of the part of a message that the MAC covers.
 pub(crate) const SIGNED_BYTES: usize = 96;
-const ENCRYPTION_OFFSET: usize = 59;
+const ENCRYPTION_BYTE_OFFSET: usize = 59;
 
 /// The role of a message's sender. It is included in the MAC, so that a message cannot be reflected
 /// back to its sender.
@@ -107,7 +107,7 @@ impl Setup {
         };
         bytes[..3].copy_from_slice(&[kind_code, provider_code, private_data_len as u8]);
         bytes[3..3 + private_data_len].copy_from_slice(&self.private_data);
-        bytes[ENCRYPTION_OFFSET] = self.encryption.code();
+        bytes[ENCRYPTION_BYTE_OFFSET] = self.encryption.code();
         bytes[64..72].copy_from_slice(&self.pool_bytes.to_le_bytes());
         let mac = mac(session_key, sender_role, bytes.first_chunk()?);
         bytes[SIGNED_BYTES..].copy_from_slice(mac.as_bytes());
@@ -145,7 +145,7 @@ impl Setup {
             .get(..usize::from(private_data_len))?
             .to_vec();
         let pool_bytes = u64::from_le_bytes(*signed_bytes.get(64..72)?.first_chunk()?);
-        let encryption = EncryptionOffer::from_code(signed_bytes[ENCRYPTION_OFFSET]);
+        let encryption = EncryptionOffer::from_code(signed_bytes[ENCRYPTION_BYTE_OFFSET]);
         Some(Self {
             kind,
             provider,

@@ -38,7 +38,7 @@ const UPLOAD_BYTES_PER_SECOND_MIN: u64 = 64 << 10;
 /// bytes each, even when percent-encoded.
 const TEXT_BODY_BYTES_MAX: usize = 8 << 20;
 /// A remote's error code and message are each truncated to this many characters.
-const ERROR_CHARS_MAX: usize = 300;
+const ERROR_TEXT_CHARS_MAX: usize = 300;
 const UNSIGNED_PAYLOAD: &str = "UNSIGNED-PAYLOAD";
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -166,7 +166,7 @@ impl RemoteClient {
         Request {
             client: self,
             method,
-            origin: format!("{scheme}://{host}"),
+            scheme_and_host: format!("{scheme}://{host}"),
             path: sigv4::encode_path(&path),
             query: Vec::new(),
             headers: vec![("host".to_owned(), host)],
@@ -182,7 +182,7 @@ impl RemoteClient {
 pub struct Request<'a> {
     client: &'a RemoteClient,
     method: Method,
-    origin: String,
+    scheme_and_host: String,
     path: String,
     query: Vec<(String, String)>,
     headers: Vec<(String, String)>,
@@ -221,15 +221,15 @@ impl Request<'_> {
         self
     }
 
-    /// Sets a streamed body of exactly `size` bytes. The signature does not cover the body. If the
+    /// Sets a streamed body of exactly `body_bytes` bytes. The signature does not cover the body. If the
     /// stream fails, the connection is closed, so the remote stores nothing.
     pub fn streaming_body<E: Into<BoxError>>(
         mut self,
-        size: u64,
+        body_bytes: u64,
         chunks: impl Stream<Item = Result<Bytes, E>> + Send + 'static,
     ) -> Self {
         let frames = chunks.map(|chunk| chunk.map(Frame::data).map_err(Into::into));
-        (self.payload_hash, self.body_bytes) = (UNSIGNED_PAYLOAD.to_owned(), size);
+        (self.payload_hash, self.body_bytes) = (UNSIGNED_PAYLOAD.to_owned(), body_bytes);
         self.body = UnsyncBoxBody::new(StreamBody::new(frames));
         self
     }
@@ -308,7 +308,7 @@ impl Request<'_> {
             .method(&self.method)
             .uri(format!(
                 "{}{}{query_separator}{query_string}",
-                self.origin, self.path
+                self.scheme_and_host, self.path
             ))
             .header(
                 "authorization",
@@ -373,7 +373,7 @@ impl Response {
             let text = element_text(&xml, element_name).unwrap_or_default();
             text.chars()
                 .filter(|character| !character.is_control())
-                .take(ERROR_CHARS_MAX)
+                .take(ERROR_TEXT_CHARS_MAX)
                 .collect()
         });
         RemoteError::ErrorResponse {

@@ -218,7 +218,7 @@ impl Import {
             .await
     }
 
-    async fn query_key_state(&self, key: &ObjectKey) -> Result<KeyImportState, ImportError> {
+    async fn query_key_import_state(&self, key: &ObjectKey) -> Result<KeyImportState, ImportError> {
         let state = self
             .query_import_state(std::slice::from_ref(key), &[])
             .await?;
@@ -271,9 +271,9 @@ impl Import {
                 keys: Vec::new(),
                 prefixes: prefix_batch.to_vec(),
             };
-            queries.extend(group_ids.iter().map(|group| {
+            queries.extend(group_ids.iter().map(|group_id| {
                 (
-                    *group,
+                    *group_id,
                     query.clone(),
                     Vec::new(),
                     batch_index * LIST_KEYS_MAX,
@@ -282,8 +282,8 @@ impl Import {
         }
         let response_futures: Vec<_> = queries
             .iter()
-            .map(|(group, query, ..)| {
-                self.query_metadata_group(GroupSelector::Id(*group), query.clone())
+            .map(|(group_id, query, ..)| {
+                self.query_metadata_group(GroupSelector::Id(*group_id), query.clone())
             })
             .collect();
         let responses = futures::future::try_join_all(response_futures).await?;

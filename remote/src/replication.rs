@@ -85,21 +85,21 @@ async fn run_queue_workers(shared_state: &Arc<SharedReplicationState>) {
             (assigned_group_ids, assignment_expiry) =
                 (new_group_ids, Instant::now() + ASSIGNMENT_TTL.scaled());
         }
-        workers.retain(|(group, _), worker| {
-            assigned_group_ids.contains(group) && !worker.0.is_finished()
+        workers.retain(|(group_id, _), worker| {
+            assigned_group_ids.contains(group_id) && !worker.0.is_finished()
         });
         let backlog_queries = assigned_group_ids
             .iter()
-            .map(|group| buckets_with_work(metadata, &config, *group));
+            .map(|group_id| buckets_with_work(metadata, &config, *group_id));
         for (&group_id, result) in assigned_group_ids
             .iter()
             .zip(futures::future::join_all(backlog_queries).await)
         {
-            let bucket_backlogs = result.unwrap_or_else(|error| {
+            let backlogs_with_work = result.unwrap_or_else(|error| {
                 tracing::debug!(%error, group = %group_id, "failed to read the replication queues");
                 Vec::new()
             });
-            for (bucket_id, backlog) in bucket_backlogs {
+            for (bucket_id, backlog) in backlogs_with_work {
                 workers.entry((group_id, bucket_id)).or_insert_with(|| {
                     AbortOnDrop(tokio::spawn(
                         QueueWorker::new(shared_state.clone(), group_id, bucket_id, backlog).run(),
@@ -118,8 +118,8 @@ async fn buckets_with_work(
     config: &Config,
     group_id: MetaGroupId,
 ) -> Result<Vec<(BucketId, ReplicationBacklog)>, MetadataError> {
-    let backlog_views = metadata.replication_backlogs(group_id).await?.into_iter();
-    let mut backlogs: HashMap<_, _> = backlog_views
+    let bucket_backlogs = metadata.replication_backlogs(group_id).await?.into_iter();
+    let mut backlogs: HashMap<_, _> = bucket_backlogs
         .map(|view| (view.bucket, view.backlog))
         .collect();
     let backlog_with_work = |bucket_id: &BucketId| {
@@ -167,14 +167,14 @@ async fn discard_orphaned_queues(
     group_id: MetaGroupId,
 ) -> Result<(), MetadataError> {
     loop {
-        let backlog_views = metadata.replication_backlogs(group_id).await?;
-        if backlog_views.is_empty() {
+        let bucket_backlogs = metadata.replication_backlogs(group_id).await?;
+        if bucket_backlogs.is_empty() {
             return Ok(());
         }
         // Read the configuration after the queues, so that it is at least as new as they are.
         let config = metadata.refresh_config().await?;
         let replicated_buckets = config.buckets_with_document(DOCUMENT_NAME);
-        let mut queued_bucket_ids = backlog_views.iter().map(|view| view.bucket);
+        let mut queued_bucket_ids = bucket_backlogs.iter().map(|view| view.bucket);
         let Some(orphaned_bucket_id) =
             queued_bucket_ids.find(|bucket_id| !replicated_buckets.contains_key(bucket_id))
         else {

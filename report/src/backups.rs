@@ -9,20 +9,20 @@ use tenfour_metadata_client::api::{BackupCatalog, ClusterQuery, ClusterResponse}
 /// The query is expected to fail during an upgrade from a release that did not support backups.
 pub async fn fetch_catalog_or_empty(metadata: &Metadata) -> BackupCatalog {
     match metadata.cluster_query(ClusterQuery::Backups).await {
-        Ok(ClusterResponse::Backups(backups)) => backups,
+        Ok(ClusterResponse::Backups(catalog)) => catalog,
         _ => BackupCatalog::default(),
     }
 }
 
 /// Formats the backup line of `tenfour status`.
-pub fn to_text(backups: &BackupCatalog) -> String {
-    match backups.newest() {
+pub fn to_text(catalog: &BackupCatalog) -> String {
+    match catalog.newest() {
         None => "metadata backup: NONE yet".to_owned(),
         Some(newest_backup) => {
-            let total_bytes = backups.retained.iter().map(|backup| backup.bytes).sum();
+            let total_bytes = catalog.retained.iter().map(|backup| backup.bytes).sum();
             let (age, retained_count) = (
                 format_age_since(newest_backup.taken_ms),
-                backups.retained.len(),
+                catalog.retained.len(),
             );
             format!(
                 "metadata backup: {age} ago; {retained_count} kept, {}",
@@ -33,8 +33,8 @@ pub fn to_text(backups: &BackupCatalog) -> String {
 }
 
 /// Returns the newest backup as JSON, or null if there is none.
-pub fn as_json(backups: &BackupCatalog) -> Value {
-    json!(backups.newest().map(|newest| json!({
-        "number": newest.number, "taken_ms": newest.taken_ms, "bytes": newest.bytes, "kept": backups.retained.len(),
+pub fn as_json(catalog: &BackupCatalog) -> Value {
+    json!(catalog.newest().map(|newest| json!({
+        "number": newest.number, "taken_ms": newest.taken_ms, "bytes": newest.bytes, "kept": catalog.retained.len(),
     })))
 }

@@ -60,7 +60,7 @@ pub fn reconcile_disk_health(mut status: ClusterStatus) -> ClusterStatus {
                 .get(node_id)
                 .into_iter()
                 .flatten()
-                .find(|entry| entry.disk == disk.disk);
+                .find(|metrics| metrics.disk == disk.disk);
             let current_operation_duration =
                 Duration::from_millis(disk_metrics.map_or(0, |disk_metrics| disk_metrics.busy_ms));
             let reason = match () {
@@ -183,7 +183,7 @@ mod tests {
             capacity_bytes: 1,
             flushes: 0,
         };
-        let offline_report = |disk_number, is_opening, reason: &str| {
+        let offline_reports_for = |disk_number, is_opening, reason: &str| {
             vec![OfflineDisk {
                 disk: DiskId(disk_number),
                 dir: format!("/mnt/{disk_number}"),
@@ -204,18 +204,21 @@ mod tests {
             ]
             .into(),
             offline_disks: [
-                (NodeId(1), offline_report(1, false, "Permission denied")),
-                (NodeId(2), offline_report(2, true, "opening")),
+                (
+                    NodeId(1),
+                    offline_reports_for(1, false, "Permission denied"),
+                ),
+                (NodeId(2), offline_reports_for(2, true, "opening")),
             ]
             .into(),
             ..ClusterStatus::default()
         };
-        let expected = [
+        let expected_lines = [
             "t1 of n1 in /mnt/1 (Permission denied)",
             "t99 of n1",
             "t2 of n2 in /mnt/2 (not ready yet: opening)",
             "t3 of n3",
         ];
-        assert_eq!(describe_offline_disks(&status), expected);
+        assert_eq!(describe_offline_disks(&status), expected_lines);
     }
 }

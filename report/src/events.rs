@@ -20,8 +20,8 @@ pub async fn fetch_backlogs(metadata: &Metadata) -> BTreeMap<String, EventBacklo
         .into_iter()
         .map(|group| metadata.query(group, backlogs_query.clone()));
     let mut totals_by_target = BTreeMap::<String, EventBacklog>::new();
-    for response in join_all(queries).await.into_iter().flatten() {
-        let IndexResponse::Events(page) = response.response else {
+    for query_reply in join_all(queries).await.into_iter().flatten() {
+        let IndexResponse::Events(page) = query_reply.response else {
             continue;
         };
         for (target_name, backlog) in page.backlogs {
@@ -104,9 +104,9 @@ mod tests {
             ("audit".to_owned(), lagging_backlog),
             ("fine".to_owned(), empty_backlog),
         ]);
-        let expected =
+        let expected_line =
             "events for \"audit\": 3 pending, 0 dropped; delivery is failing: connection refused";
-        assert_eq!(to_text(&backlogs), [expected]);
+        assert_eq!(to_text(&backlogs), [expected_line]);
         assert_eq!(as_json(&backlogs)["audit"]["waiting"], 3);
     }
 }

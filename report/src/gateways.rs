@@ -23,7 +23,7 @@ impl GatewayLease<'_> {
     /// Returns whether the gateway appears to be down.
     pub fn is_silent(&self) -> bool {
         self.heartbeat_age
-            .is_some_and(|elapsed| elapsed > SILENCE_THRESHOLD.scaled())
+            .is_some_and(|heartbeat_age| heartbeat_age > SILENCE_THRESHOLD.scaled())
     }
 }
 
@@ -57,8 +57,8 @@ pub fn describe_silent_gateways(status: &ClusterStatus) -> Vec<String> {
 }
 
 pub fn as_json(status: &ClusterStatus) -> Value {
-    let lease_json = |(lease_id, gateway_name)| json!({ "gateway": gateway_name, "silent_ms": status.holder_silence_ms.get(&lease_id) });
-    status.gateway_leases().map(lease_json).collect()
+    let lease_to_json = |(lease_id, gateway_name)| json!({ "gateway": gateway_name, "silent_ms": status.holder_silence_ms.get(&lease_id) });
+    status.gateway_leases().map(lease_to_json).collect()
 }
 
 #[cfg(test)]

@@ -51,15 +51,17 @@ pub fn find_silent_nodes(
         status
             .node_silence_ms
             .get(id)
-            .is_some_and(|silent_ms| u128::from(*silent_ms) <= max_heartbeat_age.as_millis())
+            .is_some_and(|heartbeat_age_ms| {
+                u128::from(*heartbeat_age_ms) <= max_heartbeat_age.as_millis()
+            })
     };
-    let up_nodes = status
+    let up_node_ids = status
         .map
         .nodes
         .iter()
         .filter(|(_, node)| node.state == NodeState::Up)
         .map(|(id, _)| *id);
-    up_nodes
+    up_node_ids
         .filter(|id| {
             let has_reported_disks = status.disks.get(id).is_some_and(|disks| !disks.is_empty());
             disks_with_shards(&status.map, *id).next().is_some()
@@ -175,12 +177,12 @@ mod tests {
             ..ClusterStatus::default()
         };
         let silent_node_ids = |max_age_ms, requires_disk_report| {
-            let nodes = find_silent_nodes(
+            let node_ids = find_silent_nodes(
                 &status,
                 Duration::from_millis(max_age_ms),
                 requires_disk_report,
             );
-            nodes
+            node_ids
                 .into_iter()
                 .map(|node_id| node_id.0)
                 .collect::<Vec<_>>()

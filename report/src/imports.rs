@@ -33,22 +33,22 @@ pub async fn fetch_statuses(metadata: &Metadata) -> Vec<ImportStatus> {
         .cloned()
         .collect();
     let queries = buckets.into_iter().map(|bucket| async move {
-        let response = metadata
+        let query_result = metadata
             .query(
                 IMPORT_PROGRESS_GROUP,
                 IndexQuery::ImportProgress { bucket: bucket.id },
             )
             .await;
         let settings = config.bucket_settings(bucket.id);
-        let document = settings.documents.get(IMPORT_DOCUMENT);
-        let import_settings: Value = document
+        let settings_json = settings.documents.get(IMPORT_DOCUMENT);
+        let import_settings: Value = settings_json
             .and_then(|text| serde_json::from_str(text).ok())
             .unwrap_or_default();
         let source_bucket = ["remote", "bucket"]
             .map(|field| import_settings[field].as_str().unwrap_or_default())
             .join("/");
         let pass_started_ms = import_settings["pass"].as_u64().unwrap_or_default();
-        let progress = match response.map(|response| response.response) {
+        let progress = match query_result.map(|response| response.response) {
             Ok(IndexResponse::ImportProgress(Some(progress)))
                 if progress.pass_number == pass_started_ms =>
             {
@@ -69,9 +69,9 @@ pub async fn fetch_statuses(metadata: &Metadata) -> Vec<ImportStatus> {
             progress,
         }
     });
-    let mut imports = join_all(queries).await;
-    imports.sort_by(|a, b| a.bucket.cmp(&b.bucket));
-    imports
+    let mut statuses = join_all(queries).await;
+    statuses.sort_by(|a, b| a.bucket.cmp(&b.bucket));
+    statuses
 }
 
 impl ImportStatus {

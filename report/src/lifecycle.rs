@@ -28,9 +28,9 @@ impl LifecycleProgress {
         let groups = metadata.index_groups();
         let group_count = groups.len();
         let queries = groups.into_iter().map(async |group| {
-            let response =
+            let query_result =
                 timeout(QUERY_TIMEOUT, metadata.query(group, IndexQuery::Lifecycle)).await;
-            match response.ok()?.ok()?.response {
+            match query_result.ok()?.ok()?.response {
                 IndexResponse::Lifecycle(group_scan) => {
                     Some(group_scan).filter(|group_scan| group_scan.midnight_ms > 0)
                 }
@@ -101,10 +101,10 @@ mod tests {
     #[test]
     fn only_the_latest_scan_is_reported() {
         let make_scan =
-            |midnight_ms, is_done, scanned_row_count, removed_count| LifecycleScanProgress {
+            |midnight_ms, is_done, scanned_count, removed_count| LifecycleScanProgress {
                 midnight_ms,
                 is_done,
-                scanned_count: scanned_row_count,
+                scanned_count,
                 removed_count,
                 ..LifecycleScanProgress::default()
             };

@@ -17,17 +17,17 @@ pub async fn fetch_group_locations(
 pub fn to_text(locations: Option<&GroupLocations>) -> Option<String> {
     let GroupMove {
         group,
-        source_replica: from_replica,
-        destination_replica: to_replica,
+        source_replica: source_replica_id,
+        destination_replica: destination_replica_id,
         is_cancelled,
     } = locations?.current_move.as_ref()?;
     Some(if *is_cancelled {
         format!(
-            "the move of metadata group {group} was cancelled: removing replica {to_replica} from it"
+            "the move of metadata group {group} was cancelled: removing replica {destination_replica_id} from it"
         )
     } else {
         format!(
-            "metadata group {group} is moving from replica {from_replica} to replica {to_replica}"
+            "metadata group {group} is moving from replica {source_replica_id} to replica {destination_replica_id}"
         )
     })
 }
@@ -69,7 +69,7 @@ mod tests {
             text,
             "the move of metadata group mg2 was cancelled: removing replica 4 from it"
         );
-        let expected = json!({ "group": 2, "from": 1, "to": 4, "given_up": false });
-        assert_eq!(as_json(Some(&locations_with_move(false))), expected);
+        let expected_json = json!({ "group": 2, "from": 1, "to": 4, "given_up": false });
+        assert_eq!(as_json(Some(&locations_with_move(false))), expected_json);
     }
 }

@@ -138,11 +138,11 @@ mod tests {
             voters_up_to_date: 2,
             voters_catching_up: 1,
         };
-        let expected = json!({
+        let expected_json = json!({
             "group": MetaGroupId(2).to_string(), "leader": "meta-3", "term": 7, "applied": 9, "may_lose": 0,
             "voters": "2 of 3, 1 catching up", "group_id": 2, "leader_id": 3, "voters_total": 3, "voters_there": 2, "voters_behind": 1,
         });
-        assert_eq!(group_health.as_json(), expected);
+        assert_eq!(group_health.as_json(), expected_json);
         let leaderless_json = MetadataGroupHealth {
             leader_id: None,
             ..group_health

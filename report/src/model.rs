@@ -114,9 +114,9 @@ impl ClusterHealth {
         let groups = metadata.index_groups();
         let (
             heartbeats_result,
-            replica_status_result,
+            metadata_status_result,
             is_responsive_by_group,
-            backlogs_result,
+            event_backlogs_result,
             replication_result,
         ) = futures::join!(
             wait_for_heartbeats(metadata, limits),
@@ -140,15 +140,15 @@ impl ClusterHealth {
         .await;
         let shapes = shapes.unwrap_or_else(|_| ShapesInUse::assume_worst_case(&status.map));
         let mut health =
-            Self::new(status, silent_node_ids, replica_status_result?).with_shapes(shapes);
-        health.event_backlogs = backlogs_result.unwrap_or_default();
+            Self::new(status, silent_node_ids, metadata_status_result?).with_shapes(shapes);
+        health.event_backlogs = event_backlogs_result.unwrap_or_default();
         health.replication = replication_result.ok().and_then(Result::ok);
         health.imports = timeout(limits.response_timeout, imports::fetch_statuses(metadata))
             .await
             .unwrap_or_default();
         let mut available_groups = Vec::new();
-        for (group, has_responded) in groups.into_iter().zip(is_responsive_by_group) {
-            let group_list = if has_responded {
+        for (group, is_responsive) in groups.into_iter().zip(is_responsive_by_group) {
+            let group_list = if is_responsive {
                 &mut available_groups
             } else {
                 &mut health.unavailable_groups

@@ -146,15 +146,15 @@ pub async fn drain_node(
             current_tolerance.unwrap_or(0)
         )));
     }
-    let (used_bytes, capacity_bytes) = (
+    let (stored_bytes, capacity_bytes) = (
         fetch_stored_bytes(metadata).await?,
         usable_capacity_bytes(&map_after_drain),
     );
-    if used_bytes > capacity_bytes / 100 * FILL_PERCENT_MAX && !force {
+    if stored_bytes > capacity_bytes / 100 * FILL_PERCENT_MAX && !force {
         return Err(needs_force_error(format!(
             "the other nodes would be too full: their capacity is {}, and the cluster stores {}; add a node first",
             ByteSize(capacity_bytes),
-            ByteSize(used_bytes)
+            ByteSize(stored_bytes)
         )));
     }
     commit_cluster_command(metadata, ClusterCommand::DrainNode { node }).await?;
@@ -163,7 +163,7 @@ pub async fn drain_node(
         "draining node {node_number}: {slot_count} of {} placement group slots (about {}) will \
          move; the node keeps serving its shards until they have been copied to other nodes",
         total_slot_count(&map),
-        ByteSize(used_bytes / (total_slot_count(&map) as u64).max(1) * slot_count)
+        ByteSize(stored_bytes / (total_slot_count(&map) as u64).max(1) * slot_count)
     ))
 }
 
@@ -184,8 +184,8 @@ pub async fn replace_node(
     let slot_count = map.count_slots_referencing(&node_disk_ids(&map, old_node_id)) as u64;
     let bytes_to_move =
         fetch_stored_bytes(metadata).await? / (total_slot_count(&map) as u64).max(1) * slot_count;
-    let new_disks = map.disks.values().filter(|disk| disk.node == new_node_id);
-    let capacity_bytes = new_disks
+    let new_node_disks = map.disks.values().filter(|disk| disk.node == new_node_id);
+    let capacity_bytes = new_node_disks
         .map(|disk| u64::from(disk.weight) << 30)
         .sum::<u64>();
     if bytes_to_move > capacity_bytes / 100 * FILL_PERCENT_MAX {
@@ -284,7 +284,7 @@ pub async fn close_to_writes(
 ) -> Result<Vec<DiskId>, NodeActionError> {
     let node_number = node.0;
     let map = metadata.refresh_map().await?;
-    let state = require_node_state(&map, node)?;
+    let node_state = require_node_state(&map, node)?;
     let disk_ids = node_disk_ids(&map, node);
     let slot_count = map.count_slots_referencing(&disk_ids);
     if slot_count > 0 {
@@ -295,7 +295,7 @@ pub async fn close_to_writes(
                 reason: format!("{still_used_text}: these slots are being moved to other nodes"),
                 retry_hint: "try again later",
             }
-        } else if state == NodeState::Up {
+        } else if node_state == NodeState::Up {
             NodeActionError::Impossible(format!(
                 "{still_used_text}: drain it first with `tenfour admin node drain {node_number}`"
             ))

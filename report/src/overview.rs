@@ -184,7 +184,7 @@ impl Overview {
             .into_iter()
             .flatten()
             .find(|offline_disk| offline_disk.disk == disk_id);
-        let state = match disk.state {
+        let state_label = match disk.state {
             DiskState::Up => "up",
             DiskState::Held => "waiting",
             DiskState::Draining => "draining",
@@ -192,7 +192,7 @@ impl Overview {
             DiskState::Poisoned => "lost",
         };
         json!({
-            "id": disk_id.0, "state": state, "healthy": disk_status.map(|reported_status| reported_status.healthy), "late": offline_disk.is_some_and(|offline_disk| offline_disk.is_opening),
+            "id": disk_id.0, "state": state_label, "healthy": disk_status.map(|reported_status| reported_status.healthy), "late": offline_disk.is_some_and(|offline_disk| offline_disk.is_opening),
             "folder": offline_disk.map(|offline_disk| &offline_disk.dir).filter(|dir| !dir.is_empty()), "why": offline_disk.map(|offline_disk| &offline_disk.reason),
             "used_bytes": disk_status.map(|reported_status| reported_status.used_bytes), "capacity_bytes": disk_status.map(|reported_status| reported_status.capacity_bytes),
             "shards": disk_status.map(|reported_status| reported_status.shards),

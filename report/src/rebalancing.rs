@@ -21,7 +21,7 @@ pub struct RemainingMoves {
     /// Slots whose shards are being moved.
     pub moving_slot_count: usize,
     /// Slots that are queued to move, but have not started moving.
-    pub waiting_slot_count: usize,
+    pub queued_slot_count: usize,
     /// Estimate of the bytes left to move, based on the average slot size. It tends to be too high,
     /// because a partly moved slot counts in full.
     pub bytes_left: u64,
@@ -50,9 +50,9 @@ impl RemainingMoves {
         map: &ClusterMap,
         cluster_stored_bytes: Option<u64>,
     ) -> Result<Self, ReportError> {
-        let (moving_slot_count, waiting_slot_count) =
+        let (moving_slot_count, queued_slot_count) =
             (map.moving_slot_count(), next_moves(map, 0).unstarted_count);
-        if moving_slot_count + waiting_slot_count == 0 {
+        if moving_slot_count + queued_slot_count == 0 {
             return Ok(Self::default());
         }
         let rates = fetch_rates(metadata).await?;
@@ -62,10 +62,10 @@ impl RemainingMoves {
             None => fetch_stored_bytes(metadata).await?,
         };
         let bytes_left = cluster_stored_bytes / total_slot_count
-            * (moving_slot_count + waiting_slot_count) as u64;
+            * (moving_slot_count + queued_slot_count) as u64;
         Ok(Self {
             moving_slot_count,
-            waiting_slot_count,
+            queued_slot_count,
             bytes_left,
             rates,
         })
@@ -78,11 +78,11 @@ impl RemainingMoves {
 
     /// Returns the line for `tenfour status`.
     pub fn to_text(&self) -> String {
-        if self.moving_slot_count + self.waiting_slot_count == 0 {
+        if self.moving_slot_count + self.queued_slot_count == 0 {
             return "rebalancing: nothing to move".to_owned();
         }
         let time_left_text = match (self.rates.limits.max_moving_slots, self.seconds_left()) {
-            (Some(0), _) if self.waiting_slot_count > 0 => {
+            (Some(0), _) if self.queued_slot_count > 0 => {
                 "PAUSED: run `tenfour admin rebalance --resume` to continue".to_owned()
             }
             (_, None) => "time left unknown".to_owned(),
@@ -91,19 +91,21 @@ impl RemainingMoves {
         let rate_text = self
             .rates
             .bytes_per_second
-            .map_or(String::new(), |rate| format!(" at {}/s", ByteSize(rate)));
+            .map_or(String::new(), |bytes_per_second| {
+                format!(" at {}/s", ByteSize(bytes_per_second))
+            });
         format!(
             "rebalancing: {} placement group slots moving, {} queued, about {}{rate_text}; \
              {time_left_text}",
             self.moving_slot_count,
-            self.waiting_slot_count,
+            self.queued_slot_count,
             ByteSize(self.bytes_left)
         )
     }
 
     pub fn as_json(&self) -> serde_json::Value {
         json!({
-            "slots_moving": self.moving_slot_count, "slots_waiting": self.waiting_slot_count, "bytes_left": self.bytes_left,
+            "slots_moving": self.moving_slot_count, "slots_waiting": self.queued_slot_count, "bytes_left": self.bytes_left,
             "bytes_per_second": self.rates.bytes_per_second, "seconds_left": self.seconds_left(), "paused": self.rates.limits.max_moving_slots == Some(0),
         })
     }
@@ -157,26 +159,26 @@ mod tests {
         );
         let mut remaining_moves = RemainingMoves {
             moving_slot_count: 3,
-            waiting_slot_count: 4,
+            queued_slot_count: 4,
             bytes_left: 600 << 20,
             rates: RebalanceStatus::default(),
         };
-        let text = "rebalancing: 3 placement group slots moving, 4 queued, about 600MiB";
+        let expected_prefix = "rebalancing: 3 placement group slots moving, 4 queued, about 600MiB";
         assert_eq!(
             remaining_moves.to_text(),
-            format!("{text}; time left unknown")
+            format!("{expected_prefix}; time left unknown")
         );
         remaining_moves.rates.bytes_per_second = Some(2 << 20);
         assert_eq!(
             remaining_moves.to_text(),
-            format!("{text} at 2MiB/s; about 5 min left")
+            format!("{expected_prefix} at 2MiB/s; about 5 min left")
         );
         remaining_moves.rates.limits = RebalanceRate {
             max_moving_slots: Some(0),
             max_bytes_per_second: None,
         };
         assert!(remaining_moves.to_text().contains("PAUSED"));
-        remaining_moves.waiting_slot_count = 0;
+        remaining_moves.queued_slot_count = 0;
         assert!(
             remaining_moves.to_text().ends_with("about 5 min left"),
             "moves in progress continue while paused"

@@ -32,20 +32,20 @@ pub fn seconds_left(status: &ClusterStatus) -> Option<u64> {
         .repair
         .values()
         .filter(|progress| progress.shards_left > 0 && progress.bytes_per_second > 0);
-    let average_rate = total
+    let average_bytes_per_second = total
         .bytes_per_second
         .checked_div(active_nodes.count() as u64)?;
     let node_seconds_left = |progress: &RepairProgress| {
         // A node that is between repair passes reports no rate. Assume the average rate for it.
-        let rate = if progress.bytes_per_second > 0 {
+        let bytes_per_second = if progress.bytes_per_second > 0 {
             progress.bytes_per_second
         } else {
-            average_rate
+            average_bytes_per_second
         };
         progress
             .shards_left
             .saturating_mul(average_shard_bytes)
-            .checked_div(rate)
+            .checked_div(bytes_per_second)
     };
     status
         .repair

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::cluster::BucketSettings;
-use tenfour_metadata_client::api::index::replication::{BacklogView, DOCUMENT_NAME, TaskTotals};
+use tenfour_metadata_client::api::index::replication::{BucketBacklog, DOCUMENT_NAME, TaskTotals};
 use tenfour_types::BucketId;
 
 /// `tenfour status` warns when an object version has waited longer than this to be replicated. The
@@ -46,7 +46,7 @@ pub async fn fetch_by_bucket(metadata: &Metadata) -> Result<ReplicationByBucket,
     let queries = groups
         .iter()
         .map(|group| metadata.replication_backlogs(*group));
-    let mut backlogs_by_bucket = BTreeMap::<BucketId, Vec<BacklogView>>::new();
+    let mut backlogs_by_bucket = BTreeMap::<BucketId, Vec<BucketBacklog>>::new();
     for group_backlog in try_join_all(queries).await?.into_iter().flatten() {
         backlogs_by_bucket
             .entry(group_backlog.bucket)
@@ -59,13 +59,13 @@ pub async fn fetch_by_bucket(metadata: &Metadata) -> Result<ReplicationByBucket,
         .map(|bucket| {
             let group_backlogs = backlogs_by_bucket.remove(&bucket.id).unwrap_or_default();
             let scan_id = requested_scan_id(&config.bucket_settings(bucket.id));
-            let total = BucketReplicationStatus::from_group_backlogs(
+            let bucket_status = BucketReplicationStatus::from_group_backlogs(
                 &group_backlogs,
                 groups.len(),
                 scan_id,
                 now_ms,
             );
-            (bucket.name.to_string(), total)
+            (bucket.name.to_string(), bucket_status)
         })
         .collect())
 }
@@ -82,7 +82,7 @@ fn requested_scan_id(settings: &BucketSettings) -> u64 {
 
 impl BucketReplicationStatus {
     fn from_group_backlogs(
-        group_backlogs: &[BacklogView],
+        group_backlogs: &[BucketBacklog],
         group_count: usize,
         requested_scan_id: u64,
         now_ms: u64,
@@ -99,7 +99,7 @@ impl BucketReplicationStatus {
             is_scanning: group_backlogs.len() < group_count,
             ..Self::default()
         };
-        for BacklogView { backlog, .. } in group_backlogs {
+        for BucketBacklog { backlog, .. } in group_backlogs {
             for (combined_totals, group_totals) in [
                 (&mut total.pending, backlog.pending),
                 (&mut total.failed, backlog.failed),
@@ -174,14 +174,16 @@ pub fn to_text(replication: &ReplicationByBucket) -> impl Iterator<Item = String
     replication
         .iter()
         .filter(|(_, bucket_status)| !bucket_status.is_up_to_date())
-        .map(|(name, bucket_status)| format!("replication of {name}: {}", bucket_status.describe()))
+        .map(|(bucket_name, bucket_status)| {
+            format!("replication of {bucket_name}: {}", bucket_status.describe())
+        })
 }
 
 pub fn as_json(replication: &ReplicationByBucket) -> Value {
     let entries = replication.iter();
     Value::Object(
         entries
-            .map(|(name, bucket_status)| (name.clone(), bucket_status.as_json()))
+            .map(|(bucket_name, bucket_status)| (bucket_name.clone(), bucket_status.as_json()))
             .collect(),
     )
 }
@@ -191,7 +193,7 @@ mod tests {
     use super::*;
     use tenfour_metadata_client::api::index::replication::ReplicationBacklog;
 
-    fn group_backlog_pending_since(oldest_pending_ms: u64) -> BacklogView {
+    fn group_backlog_pending_since(oldest_pending_ms: u64) -> BucketBacklog {
         let backlog = ReplicationBacklog {
             pending: TaskTotals {
                 version_count: 2,
@@ -200,7 +202,7 @@ mod tests {
             scan_id: 1,
             ..ReplicationBacklog::default()
         };
-        BacklogView {
+        BucketBacklog {
             bucket: BucketId(1),
             backlog,
             oldest_pending_ms: Some(oldest_pending_ms),
@@ -208,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn oldest_change_of_any_group_decides_whether_replication_is_late() {
+    fn oldest_pending_version_of_any_group_determines_lag() {
         let group_backlogs = [
             group_backlog_pending_since(500_000),
             group_backlog_pending_since(100_000),

@@ -40,8 +40,8 @@ pub fn to_text(total: &ScrubProgress) -> String {
     let activity_text = match total.disks_in_progress {
         0 => "idle".to_owned(),
         disk_count => {
-            let percent = 100 * total.bytes_read / total.bytes_to_read.max(1);
-            format!("scanning {disk_count} disks, {percent} % done")
+            let percent_done = 100 * total.bytes_read / total.bytes_to_read.max(1);
+            format!("scanning {disk_count} disks, {percent_done} % done")
         }
     };
     let last_cycle_text = match total.oldest_cycle_age_seconds {

@@ -70,7 +70,7 @@ impl ShapesInUse {
     pub fn to_text(&self, map: &ClusterMap) -> String {
         let (shape, node_tolerance) = (self.current, map.intended_node_tolerance());
         let plural_suffix = if node_tolerance == 1 { "" } else { "s" };
-        let older_stripes_text = match self.wider_stripe_count {
+        let wider_stripes_text = match self.wider_stripe_count {
             Some(0) => String::new(),
             Some(stripe_count) => {
                 format!("; {stripe_count} older stripes are wider, and are waiting to be restriped")
@@ -78,7 +78,7 @@ impl ShapesInUse {
             None => "; the shapes of older stripes are not known yet".to_owned(),
         };
         format!(
-            "stripe shape: {shape}, to survive the loss of {node_tolerance} node{plural_suffix}{older_stripes_text}"
+            "stripe shape: {shape}, to survive the loss of {node_tolerance} node{plural_suffix}{wider_stripes_text}"
         )
     }
 

@@ -43,12 +43,13 @@ mod tests {
 
     #[test]
     fn recommended_host_count_depends_on_feature_level() {
-        for (level, expected) in [
+        for (feature_level, expected_text) in [
             (Level::FIRST, "four hosts"),
             (SHORTENED_STRIPES_LEVEL, "two hosts"),
         ] {
-            let warnings = fault_tolerance_warnings(Tolerance::default(), None, level).concat();
-            assert!(warnings.contains(expected), "{warnings}");
+            let warnings =
+                fault_tolerance_warnings(Tolerance::default(), None, feature_level).concat();
+            assert!(warnings.contains(expected_text), "{warnings}");
         }
     }
 }

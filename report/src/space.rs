@@ -144,7 +144,8 @@ fn used_fraction(used_bytes: u64, capacity_bytes: u64) -> f64 {
 /// Returns the line for `tenfour status`.
 pub fn to_text(status: &ClusterStatus) -> String {
     let usage = SpaceUsage::for_cluster(status);
-    let (Some(used_percent), Some((node_id, disk))) = (usage.used_percent(), usage.fullest_disk)
+    let (Some(used_percent), Some((node_id, fullest_disk))) =
+        (usage.used_percent(), usage.fullest_disk)
     else {
         return "space: no disk in service has reported yet".to_owned();
     };
@@ -168,8 +169,8 @@ pub fn to_text(status: &ClusterStatus) -> String {
     format!(
         "space: {used_percent:.1} % of {} used, {capacity_text}; the fullest disk, {} of {node_id}: {:.1} %",
         ByteSize(usage.capacity_bytes),
-        disk.disk,
-        fill_ratio(disk) * 100.0
+        fullest_disk.disk,
+        fill_ratio(fullest_disk) * 100.0
     )
 }
 

@@ -51,12 +51,12 @@ pub fn to_text(split_status: &SplitStatus) -> Option<String> {
 /// Returns the split in progress and the split threshold as JSON.
 pub fn as_json(split_status: &SplitStatus) -> Value {
     let split_json = split_status.current_split.as_ref().map(|split| {
-        let phase = match split.phase {
+        let phase_name = match split.phase {
             SplitPhase::Copying => "copying",
             SplitPhase::Bootstrapping => "founding",
             SplitPhase::Trimming => "trimming",
         };
-        json!({ "parent": split.parent.0, "child": split.child.0, "phase": phase, "copied": split.replicas_with_copy })
+        json!({ "parent": split.parent.0, "child": split.child.0, "phase": phase_name, "copied": split.replicas_with_copy })
     });
     json!({ "current": split_json, "objects_max": split_status.objects_max })
 }
@@ -73,10 +73,10 @@ pub async fn fetch_object_counts(
         .into_iter()
         .map(|group| (group, 0))
         .collect();
-    for bucket_batch in bucket_ids.chunks(USAGE_BUCKETS_MAX) {
+    for bucket_id_batch in bucket_ids.chunks(USAGE_BUCKETS_MAX) {
         for (group, response) in metadata
             .query_all_groups(&IndexQuery::Usage {
-                buckets: bucket_batch.to_vec(),
+                buckets: bucket_id_batch.to_vec(),
             })
             .await?
         {
@@ -114,10 +114,11 @@ mod tests {
             to_text(&split_status).unwrap(),
             format!("metadata group {parent} is being split: 2 replicas have copied its tables")
         );
-        let expected = json!({ "parent": 2, "child": 3, "phase": "copying", "copied": [1, 3] });
+        let expected_split_json =
+            json!({ "parent": 2, "child": 3, "phase": "copying", "copied": [1, 3] });
         assert_eq!(
             as_json(&split_status),
-            json!({ "current": expected, "objects_max": 5 })
+            json!({ "current": expected_split_json, "objects_max": 5 })
         );
     }
 }

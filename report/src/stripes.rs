@@ -234,10 +234,10 @@ impl StripeRedundancy {
         map: &ClusterMap,
         metadata_groups: &[MetaGroupId],
         build_query: fn(Option<StripeId>) -> IndexQuery,
-        timeout: Duration,
+        pass_timeout: Duration,
     ) -> Self {
         let mut redundancy = Self::default();
-        let deadline = Instant::now() + timeout;
+        let deadline = Instant::now() + pass_timeout;
         for group in metadata_groups {
             let mut cursor = None;
             loop {

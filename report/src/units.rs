@@ -29,8 +29,8 @@ pub enum UnitError {
 pub struct ByteSize(pub u64);
 
 impl ByteSize {
-    pub const fn from_mib(count: u64) -> Self {
-        Self(count << 20)
+    pub const fn from_mib(mib: u64) -> Self {
+        Self(mib << 20)
     }
     /// Converts to `usize`, saturating.
     pub fn as_usize(self) -> usize {
@@ -269,7 +269,7 @@ mod tests {
 
     #[test]
     fn valid_sizes_are_parsed_and_invalid_ones_are_rejected() {
-        for (text, bytes) in [
+        for (text, expected_bytes) in [
             ("0", 0),
             ("512", 512),
             ("4KiB", 4096),
@@ -281,7 +281,7 @@ mod tests {
             ("10Gi", 10 << 30),
             ("8.2mb", 8_200_000),
         ] {
-            assert_eq!(text.parse(), Ok(ByteSize(bytes)), "{text}");
+            assert_eq!(text.parse(), Ok(ByteSize(expected_bytes)), "{text}");
         }
         for text in ["", "GiB", "4 xb", "4iB", "-1", "1e300TiB", "NaN"] {
             assert!(text.parse::<ByteSize>().is_err(), "{text}");

@@ -88,10 +88,10 @@ impl Verdict {
         let disk_lines = describe_offline_disks(status)
             .into_iter()
             .map(|disk_description| format!("disk out of service: {disk_description}"));
-        let details = disk_lines
+        let disk_and_node_lines = disk_lines
             .chain(describe_nodes_marked_out(map))
             .chain(describe_nodes_awaiting_admission(map));
-        let details = details
+        let details = disk_and_node_lines
             .chain(describe_silent_gateways(status))
             .chain(events::to_text(&health.event_backlogs))
             .chain(health.replication.iter().flat_map(replication::to_text))
@@ -257,9 +257,9 @@ fn describe_tolerance(
     are_all_in_service: bool,
 ) -> String {
     let more_suffix = if are_all_in_service { "" } else { " more" };
-    let format_any_count = |count, unit| {
+    let format_any_count = |count, component_name| {
         format!(
-            "any {count}{more_suffix} {unit}{}",
+            "any {count}{more_suffix} {component_name}{}",
             if count == 1 { "" } else { "s" }
         )
     };
@@ -456,8 +456,8 @@ fn check_replication(health: &ClusterHealth) -> Option<Finding> {
     let text = match &health.replication {
         // If a metadata group is unavailable, `check_metadata` already reports that cause.
         None if health.unavailable_groups.is_empty() => "The replication queues could not be read.",
-        Some(buckets)
-            if buckets
+        Some(statuses_by_bucket)
+            if statuses_by_bucket
                 .values()
                 .any(replication::BucketReplicationStatus::needs_attention) =>
         {
@@ -654,11 +654,11 @@ mod tests {
                     .into()
             )
         );
-        let expected = "Of 14 nodes, 4 are not responding (n1, n2, n3, n4); the cluster cannot tolerate \
+        let expected_summary = "Of 14 nodes, 4 are not responding (n1, n2, n3, n4); the cluster cannot tolerate \
              another node or disk failure.";
         assert_eq!(
             verdict_with_nodes_down(4),
-            (Severity::Critical, expected.into())
+            (Severity::Critical, expected_summary.into())
         );
         assert!(
             matches!(verdict_with_nodes_down(5), (Severity::Critical, text) if text.contains("some objects cannot be read"))
@@ -698,7 +698,7 @@ mod tests {
     }
 
     #[test]
-    fn dead_disk_is_reported_after_its_rebuild_until_it_is_replaced() {
+    fn lost_disk_is_reported_after_its_rebuild_until_it_is_replaced() {
         let mut status = cluster_status_with(14, 28, GIB);
         let map = Arc::make_mut(&mut status.map);
         map.disks.get_mut(&DiskId(1)).unwrap().state = DiskState::Poisoned;
@@ -720,12 +720,12 @@ mod tests {
                 ..status.clone()
             })
         };
-        let (dead_disk_health, replaced_disk_health) =
+        let (lost_disk_health, replaced_disk_health) =
             (health_with_disk_dir("/mnt/1"), health_with_disk_dir(""));
         assert_eq!(
             (
-                Verdict::new(&dead_disk_health).worst_severity,
-                describe_offline_disks(&dead_disk_health.status).len()
+                Verdict::new(&lost_disk_health).worst_severity,
+                describe_offline_disks(&lost_disk_health.status).len()
             ),
             (Severity::Warning, 1)
         );

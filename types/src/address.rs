@@ -94,11 +94,11 @@ impl FromStr for HostPort {
             .rsplit_once(':')
             .filter(|(name, _)| is_host_name(name))
             .ok_or_else(make_error)?;
-        let is_numeric = !port.is_empty() && port.bytes().all(|byte| byte.is_ascii_digit());
+        let is_port_numeric = !port.is_empty() && port.bytes().all(|byte| byte.is_ascii_digit());
         let port = port
             .parse()
             .ok()
-            .filter(|_| is_numeric)
+            .filter(|_| is_port_numeric)
             .ok_or_else(make_error)?;
         Ok(Self::Name(HostName {
             name: name.to_ascii_lowercase(),

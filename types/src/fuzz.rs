@@ -89,32 +89,35 @@ pub fn rdma_token(bytes: &[u8]) -> bool {
         );
         true
     });
-    let lines = text.lines().filter_map(|line| line.split_once(": "));
-    let headers: Vec<(&str, String)> = lines
+    let header_pairs = text.lines().filter_map(|line| line.split_once(": "));
+    let headers: Vec<(&str, String)> = header_pairs
         .map(|(name, value)| (name, value.to_owned()))
         .collect();
-    let is_connect_request = Connect::from_headers(&headers[..]).is_ok_and(|parsed| {
-        assert_eq!(Connect::from_headers(&parsed.to_headers()[..]), Ok(parsed));
-        true
-    });
-    let is_connect_response = ConnectResponse::from_headers(&headers[..]).is_ok_and(|parsed| {
+    let is_connect_request = Connect::from_headers(&headers[..]).is_ok_and(|request| {
         assert_eq!(
-            ConnectResponse::from_headers(&parsed.to_prepare_headers()[..]),
-            Ok(parsed)
+            Connect::from_headers(&request.to_headers()[..]),
+            Ok(request)
         );
         true
     });
-    let is_prepare_request = PrepareRequest::from_headers(&headers[..]).is_ok_and(|parsed| {
+    let is_connect_response = ConnectResponse::from_headers(&headers[..]).is_ok_and(|response| {
         assert_eq!(
-            PrepareRequest::from_headers(&parsed.to_headers()[..]),
-            Ok(parsed)
+            ConnectResponse::from_headers(&response.to_prepare_headers()[..]),
+            Ok(response)
         );
         true
     });
-    let is_ready_request = ReadyRequest::from_headers(&headers[..]).is_ok_and(|parsed| {
+    let is_prepare_request = PrepareRequest::from_headers(&headers[..]).is_ok_and(|request| {
         assert_eq!(
-            ReadyRequest::from_headers(&parsed.to_headers()[..]),
-            Ok(parsed)
+            PrepareRequest::from_headers(&request.to_headers()[..]),
+            Ok(request)
+        );
+        true
+    });
+    let is_ready_request = ReadyRequest::from_headers(&headers[..]).is_ok_and(|request| {
+        assert_eq!(
+            ReadyRequest::from_headers(&request.to_headers()[..]),
+            Ok(request)
         );
         true
     });
@@ -129,14 +132,17 @@ pub fn rows(bytes: &[u8]) -> bool {
 /// Fuzzes the parsers of bucket names, object keys and upload ids, and the binary encoding of
 /// stripe ids.
 pub fn names(bytes: &[u8]) -> bool {
-    if let Some(id) = bytes.first_chunk() {
-        assert_eq!(StripeId::from_bytes(*id).to_bytes(), *id);
+    if let Some(stripe_id_bytes) = bytes.first_chunk() {
+        assert_eq!(
+            StripeId::from_bytes(*stripe_id_bytes).to_bytes(),
+            *stripe_id_bytes
+        );
     }
     let Ok(text) = std::str::from_utf8(bytes) else {
         return false;
     };
-    let is_upload_id = text.parse::<UploadId>().is_ok_and(|id| {
-        assert_eq!(id.to_string(), text, "upload id must be canonical");
+    let is_upload_id = text.parse::<UploadId>().is_ok_and(|upload_id| {
+        assert_eq!(upload_id.to_string(), text, "upload id must be canonical");
         true
     });
     let is_bucket_name = BucketName::new(text).is_ok_and(|name| name.as_str() == text);
@@ -211,7 +217,7 @@ mod tests {
             capacity_bytes: 1 << 40,
             flushes: 12,
         };
-        let checksum_table = ShardChecksums {
+        let shard_checksums = ShardChecksums {
             payload_bytes: 32 << 10,
             block_sums: vec![1, u64::MAX],
         };
@@ -341,7 +347,7 @@ mod tests {
                 "fetched",
                 FromNode::Fetched {
                     request_id,
-                    result: Ok(checksum_table),
+                    result: Ok(shard_checksums),
                 }
                 .to_bytes(),
             ),
@@ -595,13 +601,13 @@ mod tests {
             ranges: vec![range; 2],
             destination,
         };
-        let checksum_table = ShardChecksums {
+        let shard_checksums = ShardChecksums {
             payload_bytes: 32 << 10,
             block_sums: vec![1, u64::MAX],
         };
         let fetched_many = FromNode::FetchedMany {
             request_id: 4,
-            results: vec![Ok(checksum_table), Err(ShardError::NotFound)],
+            results: vec![Ok(shard_checksums), Err(ShardError::NotFound)],
         };
         let seeds = [
             ("fetch-many", fetch_many.to_bytes()),

@@ -14,10 +14,10 @@ const TRACKED_LINES_MAX: usize = 256;
 
 /// Tracks when each line was last logged.
 #[derive(Debug, Default)]
-pub struct LogLimiter(HashMap<String, LastLogged>);
+pub struct LogLimiter(HashMap<String, LineState>);
 
 #[derive(Debug)]
-struct LastLogged {
+struct LineState {
     logged_at: Instant,
     suppressed_count: u64,
 }
@@ -27,7 +27,7 @@ impl LogLimiter {
     /// returns the number of repeats suppressed since the line was last logged.
     pub fn record_occurrence(&mut self, line: &str, now: Instant) -> Option<u64> {
         let has_interval_elapsed =
-            |entry: &LastLogged| now.saturating_duration_since(entry.logged_at) >= REPEAT_INTERVAL;
+            |entry: &LineState| now.saturating_duration_since(entry.logged_at) >= REPEAT_INTERVAL;
         if !self.0.contains_key(line) && self.0.len() >= TRACKED_LINES_MAX {
             self.0.retain(|_, entry| !has_interval_elapsed(entry));
         }
@@ -45,7 +45,7 @@ impl LogLimiter {
                 let suppressed_count = expired_or_missing.map_or(0, |entry| entry.suppressed_count);
                 self.0.insert(
                     tracking_key.to_owned(),
-                    LastLogged {
+                    LineState {
                         logged_at: now,
                         suppressed_count: 0,
                     },

@@ -96,8 +96,8 @@ impl HistogramSnapshot {
             return self.clone();
         }
         let mut counts = self.counts;
-        for (count, previous_count) in counts.iter_mut().zip(baseline.counts) {
-            *count = count.saturating_sub(previous_count);
+        for (count, baseline_count) in counts.iter_mut().zip(baseline.counts) {
+            *count = count.saturating_sub(baseline_count);
         }
         Self {
             counts,
@@ -203,21 +203,21 @@ mod tests {
 
     #[test]
     fn snapshot_delta_handles_process_restart() {
-        let (old_histogram, new_histogram) = (Histogram::default(), Histogram::default());
-        (0..5).for_each(|_| old_histogram.record(Duration::from_secs(1)));
-        new_histogram.record(Duration::from_secs(2));
+        let (before_restart, after_restart) = (Histogram::default(), Histogram::default());
+        (0..5).for_each(|_| before_restart.record(Duration::from_secs(1)));
+        after_restart.record(Duration::from_secs(2));
         assert_eq!(
-            new_histogram
+            after_restart
                 .snapshot()
-                .delta_since(&old_histogram.snapshot()),
-            new_histogram.snapshot()
+                .delta_since(&before_restart.snapshot()),
+            after_restart.snapshot()
         );
-        let mut merged = new_histogram.snapshot();
-        merged.merge(&old_histogram.snapshot());
+        let mut merged = after_restart.snapshot();
+        merged.merge(&before_restart.snapshot());
         assert_eq!((merged.count(), merged.total_seconds()), (6, 7.0));
         assert_eq!(
-            merged.delta_since(&old_histogram.snapshot()),
-            new_histogram.snapshot()
+            merged.delta_since(&before_restart.snapshot()),
+            after_restart.snapshot()
         );
     }
 }

@@ -180,9 +180,9 @@ impl ShardHeader {
             });
         }
         let payload_len = header.payload_bytes as usize;
-        let is_valid = (1..=SHARD_BYTES_MAX).contains(&payload_len)
+        let is_payload_len_valid = (1..=SHARD_BYTES_MAX).contains(&payload_len)
             && payload_len.is_multiple_of(SHARD_ALIGN_BYTES);
-        if is_valid {
+        if is_payload_len_valid {
             Ok(header)
         } else {
             Err(malformed_error)

@@ -142,7 +142,7 @@ mod tests {
 
     #[test]
     fn cheapest_shape_uses_fewer_shards_for_small_stripes() {
-        let any_shape = Shape::NARROWEST..=Shape::FULL;
+        let all_shapes = Shape::NARROWEST..=Shape::FULL;
         for (data_bytes, expected_data_shard_count, expected_disk_kib) in [
             (1, 1, 20),
             (3904, 1, 20),
@@ -153,7 +153,7 @@ mod tests {
             (100 << 10, 9, 156),
             (1 << 20, 10, 1456),
         ] {
-            let shape = Shape::cheapest(&any_shape, data_bytes);
+            let shape = Shape::cheapest(&all_shapes, data_bytes);
             assert_eq!(
                 (shape.data_shard_count(), shape.disk_bytes(data_bytes) >> 10),
                 (expected_data_shard_count, expected_disk_kib),

@@ -112,26 +112,29 @@ fn rebalance_child<K, V>(slots: &mut Vec<Slot<K, V>>, child_index: usize) {
         }
         _ => child_index..child_index + 1,
     };
-    let (start, mut merged_slots) = (children_to_repack.start, Vec::new());
+    let (first_child_index, mut merged_slots) = (children_to_repack.start, Vec::new());
     for slot in slots.drain(children_to_repack) {
         if let Content::Node(node) = slot.content {
             merged_slots.extend(Arc::unwrap_or_clone(node));
         }
     }
-    slots.splice(start..start, Slot::into_parent_slots(merged_slots));
+    slots.splice(
+        first_child_index..first_child_index,
+        Slot::into_parent_slots(merged_slots),
+    );
 }
 
 fn insert_into_subtree<K: Ord, V>(node: &mut Node<K, V>, key: K, value: V) -> Option<Arc<V>> {
     let slots = Arc::make_mut(node);
     let insert_index = slots.partition_point(|slot| *slot.key <= key);
-    let index = insert_index.saturating_sub(1);
-    match slots.get_mut(index) {
+    let slot_index = insert_index.saturating_sub(1);
+    match slots.get_mut(slot_index) {
         Some(Slot {
             content: Content::Node(child),
             ..
         }) => {
             let old_value = insert_into_subtree(child, key, value);
-            rebalance_child(slots, index);
+            rebalance_child(slots, slot_index);
             old_value
         }
         Some(Slot {
@@ -154,16 +157,16 @@ fn insert_into_subtree<K: Ord, V>(node: &mut Node<K, V>, key: K, value: V) -> Op
 /// Removes `key`, which must be in the subtree, and returns its value.
 fn remove_from_subtree<K: Borrow<Q>, V, Q: Ord + ?Sized>(node: &mut Node<K, V>, key: &Q) -> Arc<V> {
     let slots = Arc::make_mut(node);
-    let index = find_slot_index(slots, key);
-    match &mut slots[index].content {
+    let slot_index = find_slot_index(slots, key);
+    match &mut slots[slot_index].content {
         Content::Node(child) => {
             let old_value = remove_from_subtree(child, key);
-            rebalance_child(slots, index);
+            rebalance_child(slots, slot_index);
             old_value
         }
         Content::Value(stored_value) => {
             let old_value = Arc::clone(stored_value);
-            slots.remove(index);
+            slots.remove(slot_index);
             old_value
         }
     }
@@ -222,8 +225,8 @@ impl<K: Ord, V> SharedMap<K, V> {
         let mut node = &mut self.root;
         loop {
             let slots = Arc::make_mut(node);
-            let index = find_slot_index(slots, key);
-            match &mut slots[index].content {
+            let slot_index = find_slot_index(slots, key);
+            match &mut slots[slot_index].content {
                 Content::Node(child) => node = child,
                 Content::Value(value) => return Some(Arc::make_mut(value)),
             }
@@ -535,15 +538,15 @@ mod tests {
     use std::cell::Cell;
     use std::collections::BTreeSet;
 
-    type ReferenceMap = BTreeMap<u16, u8>;
+    type ModelMap = BTreeMap<u16, u8>;
 
     fn expected_diff<'a>(
-        old_map: &'a ReferenceMap,
-        new_map: &'a ReferenceMap,
+        old_model: &'a ModelMap,
+        new_model: &'a ModelMap,
     ) -> Vec<(&'a u16, Option<&'a u8>, Option<&'a u8>)> {
-        let keys: BTreeSet<&u16> = old_map.keys().chain(new_map.keys()).collect();
+        let keys: BTreeSet<&u16> = old_model.keys().chain(new_model.keys()).collect();
         keys.into_iter()
-            .map(|key| (key, old_map.get(key), new_map.get(key)))
+            .map(|key| (key, old_model.get(key), new_model.get(key)))
             .filter(|(_, old_value, new_value)| old_value != new_value)
             .collect()
     }
@@ -557,7 +560,7 @@ mod tests {
         fn all_versions_match_a_btree_map(
             steps in prop::collection::vec((0..2500u16, prop_oneof![1..4u16, 1..2500u16], 0..5u8), 1..10),
         ) {
-            let mut versions = vec![(SharedMap::default(), ReferenceMap::new())];
+            let mut versions = vec![(SharedMap::default(), ModelMap::new())];
             for (first_key, count, action) in steps {
                 let (mut map, mut model) = versions[versions.len() - 1].clone();
                 for key in first_key..first_key + count {

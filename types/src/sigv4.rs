@@ -133,11 +133,11 @@ impl Signer<'_> {
         } = *self;
         let date = timestamp.get(..8).unwrap_or_default();
         let scope_parts = [date, region, service, "aws4_request"];
-        let (key, scope) = (
+        let (signing_key, scope) = (
             SigningKey::from_scope_parts(secret_key, scope_parts.into_iter()),
             scope_parts.join("/"),
         );
-        let signature = key.sign(request.string_to_sign(timestamp, &scope).as_bytes());
+        let signature = signing_key.sign(request.string_to_sign(timestamp, &scope).as_bytes());
         format!(
             "{ALGORITHM} Credential={access_key}/{scope}, SignedHeaders={}, Signature={}",
             request.signed_header_names(),
@@ -292,15 +292,15 @@ mod tests {
         let chunk_sha256 = digest::digest(&digest::SHA256, &vec![b'a'; 65_536]);
         let string_to_sign =
             chunk_string_to_sign(S3_TIMESTAMP, scope, seed_signature, chunk_sha256.as_ref());
-        let key = SigningKey::derive_for_scope(S3_SECRET, scope);
-        let signature = key.sign(string_to_sign.as_bytes());
+        let signing_key = SigningKey::derive_for_scope(S3_SECRET, scope);
+        let signature = signing_key.sign(string_to_sign.as_bytes());
         assert_eq!(
             HexDisplay(&signature).to_string(),
             "ad80c730a21e5b8d04586a2213dd63b9a0e99e0e2307b0ade35a65485a288648"
         );
-        assert!(key.verify(string_to_sign.as_bytes(), &signature));
+        assert!(signing_key.verify(string_to_sign.as_bytes(), &signature));
         for bad_signature in [&[][..], &signature[..31], &[0; 32]] {
-            assert!(!key.verify(string_to_sign.as_bytes(), bad_signature));
+            assert!(!signing_key.verify(string_to_sign.as_bytes(), bad_signature));
         }
     }
 

@@ -114,7 +114,7 @@ impl CrateImports {
     }
 
     /// Returns a description of each import that is part of a cycle between sibling modules.
-    fn find_cycle_imports(&self) -> Vec<String> {
+    fn find_cyclic_imports(&self) -> Vec<String> {
         // Build one import graph for each parent module. The nodes are the parent's children, and
         // an edge means that one child imports another. Each edge stores one example import for the
         // report.
@@ -150,16 +150,16 @@ impl CrateImports {
                 }
             }
         }
-        let mut cycle_imports = Vec::new();
+        let mut cyclic_imports = Vec::new();
         for graph in graphs_by_parent.values() {
             for (importing_sibling, imports) in graph {
                 let edges_in_cycles = imports.iter().filter(|(imported_sibling, _)| {
                     is_reachable(graph, imported_sibling, importing_sibling)
                 });
-                cycle_imports.extend(edges_in_cycles.map(|(_, description)| description.clone()));
+                cyclic_imports.extend(edges_in_cycles.map(|(_, description)| description.clone()));
             }
         }
-        cycle_imports
+        cyclic_imports
     }
 }
 
@@ -265,7 +265,7 @@ fn find_inline_paths(code: &str) -> Vec<Vec<String>> {
 /// Returns the workspace's crates, keyed by directory.
 fn load_crates() -> BTreeMap<String, CrateImports> {
     let mut crates: BTreeMap<String, CrateImports> = BTreeMap::new();
-    for (path, text) in read_workspace_files("rs") {
+    for (path, source) in read_workspace_files("rs") {
         let Some((crate_dir, path_in_src)) = path.split_once("/src/") else {
             continue;
         };
@@ -276,7 +276,7 @@ fn load_crates() -> BTreeMap<String, CrateImports> {
             crates
                 .entry(crate_dir.to_owned())
                 .or_default()
-                .add_file(path_in_src, &text);
+                .add_file(path_in_src, &source);
         }
     }
     crates
@@ -289,42 +289,42 @@ fn no_import_cycles() {
         crates.contains_key("gateway"),
         "the gateway crate's sources were not found"
     );
-    let cycle_imports = crates.iter().flat_map(|(crate_dir, crate_imports)| {
+    let cyclic_imports = crates.iter().flat_map(|(crate_dir, crate_imports)| {
         crate_imports
-            .find_cycle_imports()
+            .find_cyclic_imports()
             .into_iter()
             .map(move |description| format!("{crate_dir}/src: {description}"))
     });
-    let cycle_imports: Vec<String> = cycle_imports.collect();
+    let cyclic_imports: Vec<String> = cyclic_imports.collect();
     assert!(
-        cycle_imports.is_empty(),
+        cyclic_imports.is_empty(),
         "\n  {}",
-        cycle_imports.join("\n  ")
+        cyclic_imports.join("\n  ")
     );
 }
 
 #[test]
 fn cycles_are_detected_in_every_import_form() {
-    let count_cycle_imports = |files: &[(&str, &str)]| {
+    let count_cyclic_imports = |files: &[(&str, &str)]| {
         let mut crate_imports = CrateImports::default();
         files
             .iter()
             .for_each(|(file, text)| crate_imports.add_file(file, text));
-        crate_imports.find_cycle_imports().len()
+        crate_imports.find_cyclic_imports().len()
     };
     assert_eq!(
-        count_cycle_imports(&[("a.rs", "use crate::b::B;"), ("b.rs", "fn f() {}")]),
+        count_cyclic_imports(&[("a.rs", "use crate::b::B;"), ("b.rs", "fn f() {}")]),
         0
     );
     assert_eq!(
-        count_cycle_imports(&[
+        count_cyclic_imports(&[
             ("a.rs", "use crate::b::B;"),
             ("b.rs", "fn f() { super::a::g() }")
         ]),
         2
     );
     assert_eq!(
-        count_cycle_imports(&[
+        count_cyclic_imports(&[
             ("a.rs", "use crate::{c, b::{self, B}};"),
             ("b.rs", "use crate::a::A as It;")
         ]),
@@ -336,7 +336,7 @@ fn cycles_are_detected_in_every_import_form() {
         ("b.rs", "use crate::a::A;"),
     ];
     assert_eq!(
-        count_cycle_imports(&reexport_cycle),
+        count_cyclic_imports(&reexport_cycle),
         2,
         "a cycle through the parent's re-export should be detected"
     );
@@ -346,18 +346,18 @@ fn cycles_are_detected_in_every_import_form() {
         ("b.rs", "use crate::a::c::C;"),
     ];
     assert_eq!(
-        count_cycle_imports(&descendant_cycle),
+        count_cyclic_imports(&descendant_cycle),
         2,
         "a cycle through a descendant module should be detected"
     );
     assert_eq!(
-        count_cycle_imports(&[("a/mod.rs", "use c::C;"), ("a/c.rs", "use super::A;")]),
+        count_cyclic_imports(&[("a/mod.rs", "use c::C;"), ("a/c.rs", "use super::A;")]),
         0,
         "imports between a parent and its child should be ignored"
     );
     let test_module = "#[cfg(test)]\nmod tests {\n use crate::a::A;\n}";
     assert_eq!(
-        count_cycle_imports(&[("a.rs", "use crate::b::B;"), ("b.rs", test_module)]),
+        count_cyclic_imports(&[("a.rs", "use crate::b::B;"), ("b.rs", test_module)]),
         0
     );
     let three_module_cycle = [
@@ -365,5 +365,5 @@ fn cycles_are_detected_in_every_import_form() {
         ("b.rs", "use crate::c::C;"),
         ("c.rs", "use crate::a::A;"),
     ];
-    assert_eq!(count_cycle_imports(&three_module_cycle), 3);
+    assert_eq!(count_cyclic_imports(&three_module_cycle), 3);
 }

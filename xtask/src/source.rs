@@ -60,20 +60,28 @@ pub fn read_workspace_files(wanted_extension: &str) -> Vec<(String, String)> {
 /// character literal is replaced by `""`.
 pub fn split_code_and_comments(text: &str) -> (String, String) {
     let (mut code, mut comments) = (String::new(), String::new());
-    let mut rest = text;
-    while let Some(ch) = rest.chars().next() {
-        let (token_len, is_comment) = if rest.starts_with("//") {
-            (rest.find('\n').unwrap_or(rest.len()), true)
-        } else if rest.starts_with("/*") {
-            (rest.find("*/").map_or(rest.len(), |end| end + 2), true)
-        } else if let Some(length) = literal_len(rest, &code) {
+    let mut remaining_text = text;
+    while let Some(ch) = remaining_text.chars().next() {
+        let (token_len, is_comment) = if remaining_text.starts_with("//") {
+            (
+                remaining_text.find('\n').unwrap_or(remaining_text.len()),
+                true,
+            )
+        } else if remaining_text.starts_with("/*") {
+            (
+                remaining_text
+                    .find("*/")
+                    .map_or(remaining_text.len(), |end| end + 2),
+                true,
+            )
+        } else if let Some(length) = literal_len(remaining_text, &code) {
             (length, false)
         } else {
             code.push(ch);
-            rest = &rest[ch.len_utf8()..];
+            remaining_text = &remaining_text[ch.len_utf8()..];
             continue;
         };
-        let (comment_or_literal, tail) = rest.split_at(token_len);
+        let (comment_or_literal, tail) = remaining_text.split_at(token_len);
         if is_comment {
             comments.push_str(comment_or_literal);
         } else {
@@ -81,7 +89,7 @@ pub fn split_code_and_comments(text: &str) -> (String, String) {
         }
         code.extend(comment_or_literal.matches('\n').map(|_| '\n'));
         comments.push('\n');
-        rest = tail;
+        remaining_text = tail;
     }
     (code, comments)
 }

@@ -18,10 +18,11 @@ const THUMBPRINTS_MAX: usize = 5;
 const URL_OR_CLIENT_ID_CHARS_MAX: usize = 255;
 
 fn validate_provider(provider: &OidcProvider) -> Result<(), IamError> {
-    let is_sha1_hex =
-        |text: &String| text.len() == 40 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let is_sha1_hex = |thumbprint: &String| {
+        thumbprint.len() == 40 && thumbprint.bytes().all(|byte| byte.is_ascii_hexdigit())
+    };
     let is_valid_client_id =
-        |text: &String| (1..=URL_OR_CLIENT_ID_CHARS_MAX).contains(&text.chars().count());
+        |client_id: &String| (1..=URL_OR_CLIENT_ID_CHARS_MAX).contains(&client_id.chars().count());
     if provider.client_ids.len() > CLIENT_IDS_MAX {
         return Err(IamError::quota_exceeded(
             "ClientIdsPerOpenIdConnectProvider",

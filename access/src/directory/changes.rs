@@ -51,10 +51,10 @@ impl DirectoryChanges {
     }
 
     pub(super) fn and_put<D: Document>(mut self, document: &D) -> Result<Self, IamError> {
-        let text = serde_json::to_string(document)
+        let document_json = serde_json::to_string(document)
             .map_err(|error| IamError::InvalidInput(error.to_string()))?;
         self.documents
-            .push((document_key::<D>(document.name()), Some(text)));
+            .push((document_key::<D>(document.name()), Some(document_json)));
         Ok(self)
     }
 

@@ -213,9 +213,9 @@ impl Document for ManagedPolicy {
     }
 
     fn arn(&self) -> String {
-        let account = if self.is_builtin { "aws" } else { ACCOUNT_ID };
+        let account_id = if self.is_builtin { "aws" } else { ACCOUNT_ID };
         format!(
-            "arn:aws:iam::{account}:policy{}{}",
+            "arn:aws:iam::{account_id}:policy{}{}",
             self.path(),
             self.name()
         )

@@ -106,10 +106,10 @@ impl SessionCache {
     }
 }
 
-/// Parses an identity policy. If `text` is invalid, substitutes `DENY_ALL_POLICY` under the same
+/// Parses an identity policy. If `policy_text` is invalid, substitutes `DENY_ALL_POLICY` under the same
 /// name. Returns `None` only if `DENY_ALL_POLICY` itself fails to parse.
-fn compile_identity_policy(name: String, text: &str) -> Option<Arc<NamedPolicy>> {
-    let policy = Policy::parse_identity(text)
+fn compile_identity_policy(name: String, policy_text: &str) -> Option<Arc<NamedPolicy>> {
+    let policy = Policy::parse_identity(policy_text)
         .or_else(|_| Policy::parse_identity(DENY_ALL_POLICY))
         .ok()?;
     Some(Arc::new(NamedPolicy { name, policy }))
@@ -143,8 +143,11 @@ impl Directory {
 
     /// Returns the identity of a user, or `None` if the user does not exist or its policies cannot
     /// be resolved.
-    pub(super) fn identity_for_user_name(&self, user_name: &str) -> Option<Arc<Identity>> {
-        let entry = self.users.get(user_name)?;
+    pub(super) fn identity_for_user_name(
+        &self,
+        lowercase_user_name: &str,
+    ) -> Option<Arc<Identity>> {
+        let entry = self.users.get(lowercase_user_name)?;
         entry.compiled.get_or_init(&self.snapshot_token, || {
             self.build_user_identity(&entry.document).map(Arc::new)
         })
@@ -307,8 +310,8 @@ impl Directory {
         }
     }
 
-    fn compile_managed_policy(&self, arn: &str) -> Option<Arc<NamedPolicy>> {
-        let DocumentEntry { document, compiled } = self.policy_entry(arn)?;
+    fn compile_managed_policy(&self, policy_arn: &str) -> Option<Arc<NamedPolicy>> {
+        let DocumentEntry { document, compiled } = self.policy_entry(policy_arn)?;
         compiled.get_or_init(&self.snapshot_token, || {
             compile_identity_policy(
                 format!("policy {}", document.entity.name),

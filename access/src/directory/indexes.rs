@@ -43,7 +43,7 @@ pub(super) struct DirectoryIndexes {
     pub(super) members_by_group: MultiMap,
     /// Maps a managed policy's ARN to two counts: the entities that have the policy attached, and
     /// those that use it as their permissions boundary.
-    pub(super) policy_usage: SharedMap<String, (usize, usize)>,
+    pub(super) usage_counts_by_policy: SharedMap<String, (usize, usize)>,
 }
 
 #[derive(Debug)]
@@ -98,7 +98,11 @@ impl DirectoryIndexes {
     ) {
         let attachments = policy_set.attached.iter().map(|arn| (arn, false));
         for (arn, is_boundary) in attachments.chain(boundary_arn.map(|arn| (arn, true))) {
-            let mut usage_counts = self.policy_usage.get(arn).copied().unwrap_or_default();
+            let mut usage_counts = self
+                .usage_counts_by_policy
+                .get(arn)
+                .copied()
+                .unwrap_or_default();
             let count_to_update = if is_boundary {
                 &mut usage_counts.1
             } else {
@@ -109,7 +113,7 @@ impl DirectoryIndexes {
             } else {
                 count_to_update.saturating_sub(1)
             };
-            self.policy_usage.insert_or_remove(
+            self.usage_counts_by_policy.insert_or_remove(
                 arn.clone(),
                 (usage_counts != (0, 0)).then_some(usage_counts),
             );

@@ -101,7 +101,7 @@ impl Directory {
             };
             let user_entry = user_map_key
                 .as_ref()
-                .and_then(|lowercase_display_name| self.users.get(lowercase_display_name));
+                .and_then(|map_key| self.users.get(map_key));
             let is_retired = user_entry
                 .is_some_and(|entry| entry.document.is_retired_key(credential.access_key));
             let key_holder = KeyHolder {
@@ -121,10 +121,10 @@ impl Directory {
             id: access_key.to_owned(),
             ..Entity::default()
         };
-        let keys = BTreeMap::from([(access_key.to_owned(), 0)]);
+        let creation_times_by_key = BTreeMap::from([(access_key.to_owned(), 0)]);
         let user = User {
             entity,
-            keys,
+            keys: creation_times_by_key,
             owner: Some(access_key.to_owned()),
             ..User::default()
         };
@@ -220,7 +220,7 @@ impl Directory {
         access_key: &str,
         is_enabled: bool,
     ) -> Result<DirectoryChanges, IamError> {
-        self.user_with_key(user_name, access_key)?;
+        self.find_user_with_key(user_name, access_key)?;
         Ok(DirectoryChanges::default()
             .and_change_access_key(access_key, AccessKeyChange::SetEnabled(is_enabled)))
     }
@@ -238,7 +238,7 @@ impl Directory {
         access_key: &str,
         key_owns_buckets: bool,
     ) -> Result<DirectoryChanges, IamError> {
-        let mut user = self.user_with_key(user_name, access_key)?.clone();
+        let mut user = self.find_user_with_key(user_name, access_key)?.clone();
         let is_canonical_id = user.owner.as_deref() == Some(access_key);
         if key_owns_buckets && !is_canonical_id {
             let message = format!(
@@ -257,7 +257,7 @@ impl Directory {
         Ok(DirectoryChanges::put_document(&user)?.and_change_access_key(access_key, change))
     }
 
-    fn user_with_key(&self, user_name: &str, access_key: &str) -> Result<&User, IamError> {
+    fn find_user_with_key(&self, user_name: &str, access_key: &str) -> Result<&User, IamError> {
         let user = self.user(user_name)?;
         let has_key = user.keys.contains_key(access_key)
             && self.holders_by_access_key.contains_key(access_key);

@@ -13,9 +13,9 @@ const PATH_CHARS_MAX: usize = 512;
 /// Maximum number of tags per entity.
 const TAGS_MAX: usize = 50;
 
-fn is_valid_name(name: &str, max_len: usize) -> bool {
+fn is_valid_name(name: &str, max_chars: usize) -> bool {
     let is_allowed_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"_+=,.@-".contains(&byte);
-    (1..=max_len).contains(&name.len()) && name.bytes().all(is_allowed_byte)
+    (1..=max_chars).contains(&name.len()) && name.bytes().all(is_allowed_byte)
 }
 
 pub fn is_valid_user_name(name: &str) -> bool {
@@ -45,13 +45,13 @@ pub fn escape_unprintable(text: &str) -> Cow<'_, str> {
 }
 
 /// Validates a name. `parameter_name` is the request parameter to mention in the error message.
-pub fn check_name(parameter_name: &str, name: &str, max_len: usize) -> Result<(), IamError> {
-    if is_valid_name(name, max_len) {
+pub fn check_name(parameter_name: &str, name: &str, max_chars: usize) -> Result<(), IamError> {
+    if is_valid_name(name, max_chars) {
         return Ok(());
     }
     let message = format!(
         "The specified value for {parameter_name} is invalid. It must contain only alphanumeric \
-         characters and/or the following: +=,.@_- and be 1 to {max_len} characters long"
+         characters and/or the following: +=,.@_- and be 1 to {max_chars} characters long"
     );
     Err(IamError::ValidationError(message))
 }
@@ -78,8 +78,8 @@ pub fn check_tags(tags: &BTreeMap<String, String>) -> Result<(), IamError> {
     }
     let is_allowed_char =
         |character: char| character.is_alphanumeric() || " _.:/=+-@".contains(character);
-    let is_valid_tag_text = |text: &str, max_len: usize| {
-        text.chars().count() <= max_len && text.chars().all(is_allowed_char)
+    let is_valid_tag_text = |text: &str, max_chars: usize| {
+        text.chars().count() <= max_chars && text.chars().all(is_allowed_char)
     };
     match tags.iter().find(|(key, value)| {
         key.is_empty() || !is_valid_tag_text(key, 128) || !is_valid_tag_text(value, 256)

@@ -45,14 +45,14 @@ fn builtin_to_managed_policy(policy: &BuiltinPolicy) -> ManagedPolicy {
     }
 }
 
-fn check_policy_text(text: &str) -> Result<(), IamError> {
-    if limits::count_non_whitespace_chars(text) > limits::MANAGED_POLICY_CHARS_MAX {
+fn check_policy_text(policy_text: &str) -> Result<(), IamError> {
+    if limits::count_non_whitespace_chars(policy_text) > limits::MANAGED_POLICY_CHARS_MAX {
         return Err(IamError::quota_exceeded(
             "PolicySize",
             limits::MANAGED_POLICY_CHARS_MAX,
         ));
     }
-    Policy::parse_identity(text)?;
+    Policy::parse_identity(policy_text)?;
     Ok(())
 }
 
@@ -108,7 +108,7 @@ impl Directory {
     /// boundary.
     pub fn policy_usage_counts(&self, arn: &str) -> (usize, usize) {
         self.indexes
-            .policy_usage
+            .usage_counts_by_policy
             .get(arn)
             .copied()
             .unwrap_or_default()
@@ -163,7 +163,7 @@ impl Directory {
         set_as_default: bool,
         creation: &CreationInfo,
     ) -> Result<(DirectoryChanges, u32), IamError> {
-        let mut policy = self.customer_policy(arn)?.clone();
+        let mut policy = self.modifiable_policy(arn)?.clone();
         check_policy_text(policy_text)?;
         if policy.versions.len() >= VERSIONS_MAX {
             let message = "A managed policy can have up to 5 versions. Before you create a new version, you \
@@ -190,14 +190,14 @@ impl Directory {
         &self,
         arn: &str,
         version_number: u32,
-        creation: &CreationInfo,
+        time_source: &CreationInfo,
     ) -> Result<DirectoryChanges, IamError> {
-        let mut policy = self.customer_policy(arn)?.clone();
+        let mut policy = self.modifiable_policy(arn)?.clone();
         if !policy.versions.contains_key(&version_number) {
             return Err(no_such_version_error(arn, version_number));
         }
         policy.default = version_number;
-        policy.updated_s = creation.now_s;
+        policy.updated_s = time_source.now_s;
         DirectoryChanges::put_document(&policy)
     }
 
@@ -207,7 +207,7 @@ impl Directory {
         arn: &str,
         version_number: u32,
     ) -> Result<DirectoryChanges, IamError> {
-        let mut policy = self.customer_policy(arn)?.clone();
+        let mut policy = self.modifiable_policy(arn)?.clone();
         if policy.default == version_number {
             let message = "Cannot delete the default version of a policy.";
             return Err(IamError::DeleteConflict(message.to_owned()));
@@ -224,7 +224,7 @@ impl Directory {
         arn: &str,
         modify: impl FnOnce(&mut BTreeMap<String, String>),
     ) -> Result<DirectoryChanges, IamError> {
-        let mut policy = self.customer_policy(arn)?.clone();
+        let mut policy = self.modifiable_policy(arn)?.clone();
         modify(&mut policy.entity.tags);
         check_tags(&policy.entity.tags)?;
         DirectoryChanges::put_document(&policy)
@@ -232,7 +232,7 @@ impl Directory {
 
     /// Deletes a policy. Fails if it is in use or has more than one version.
     pub fn delete_policy(&self, arn: &str) -> Result<DirectoryChanges, IamError> {
-        let policy = self.customer_policy(arn)?;
+        let policy = self.modifiable_policy(arn)?;
         let message = if self.policy_usage_counts(arn) != (0, 0) {
             "Cannot delete a policy attached to entities."
         } else if policy.versions.len() > 1 {
@@ -245,7 +245,7 @@ impl Directory {
     }
 
     /// Looks up a customer managed policy. Fails for built-in policies, which are immutable.
-    fn customer_policy(&self, arn: &str) -> Result<&ManagedPolicy, IamError> {
+    fn modifiable_policy(&self, arn: &str) -> Result<&ManagedPolicy, IamError> {
         let policy = self.managed_policy(arn)?;
         if policy.is_builtin {
             let message = format!("Policy {arn} is built in and cannot be changed.");

@@ -116,9 +116,9 @@ impl Directory {
             }
             PolicyPrincipal::Service(name) => (**name != *principal::LOG_DELIVERY_SERVICE)
                 .then(|| format!("the service principal {name} is not supported")),
-            PolicyPrincipal::OtherAccount(account) => {
-                Some(format!("account {account} is not this cluster's account"))
-            }
+            PolicyPrincipal::OtherAccount(account_id) => Some(format!(
+                "account {account_id} is not this cluster's account"
+            )),
         }
     }
 
@@ -184,15 +184,15 @@ impl Directory {
         let replacements_by_arn: PrincipalIds = current_arns
             .filter(|(old_arn, replacement)| old_arn != replacement)
             .collect();
-        let json = if replacements_by_arn.is_empty() {
+        let policy_json = if replacements_by_arn.is_empty() {
             None
         } else {
             serde_json::from_str::<Value>(policy_text).ok()
         };
-        let Some(mut json) = json else {
+        let Some(mut policy_json) = policy_json else {
             return policy_text.to_owned();
         };
-        for statement in json
+        for statement in policy_json
             .get_mut("Statement")
             .map(one_or_many_as_slice)
             .unwrap_or_default()
@@ -212,7 +212,7 @@ impl Directory {
                 }
             }
         }
-        json.to_string()
+        policy_json.to_string()
     }
 
     /// Returns a lint finding for each of the policy's statements that has no effect. If
@@ -242,11 +242,11 @@ impl Directory {
                     .map(|finding| (policy_description.clone(), finding)),
             );
         };
-        let users = self.users().map(|user| ("user", user.name(), &user.rights));
-        let groups = self
+        let user_policy_sets = self.users().map(|user| ("user", user.name(), &user.rights));
+        let group_policy_sets = self
             .groups()
             .map(|group| ("group", group.name(), &group.rights));
-        let roles = self.roles().map(|role| ("role", role.name(), &role.rights));
+        let role_policy_sets = self.roles().map(|role| ("role", role.name(), &role.rights));
         for (
             holder_type,
             holder_name,
@@ -254,7 +254,9 @@ impl Directory {
                 inline: inline_policies,
                 ..
             },
-        ) in users.chain(groups).chain(roles)
+        ) in user_policy_sets
+            .chain(group_policy_sets)
+            .chain(role_policy_sets)
         {
             for (policy_name, text) in inline_policies {
                 add_findings(
@@ -272,7 +274,7 @@ impl Directory {
         for role in self.roles() {
             add_findings(
                 format!("trust policy of role {}", role.name()),
-                role.trust_policy(),
+                role.parse_trust_policy(),
             );
         }
         findings
@@ -281,7 +283,7 @@ impl Directory {
 
 impl Role {
     /// Parses the trust policy, and binds its principals to the unique ids in `trust_ids`.
-    pub fn trust_policy(&self) -> Result<Policy, PolicyError> {
+    pub fn parse_trust_policy(&self) -> Result<Policy, PolicyError> {
         Ok(Policy::parse_trust(&self.trust)?.with_principal_ids(&self.trust_ids))
     }
 }

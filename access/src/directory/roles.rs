@@ -55,8 +55,8 @@ impl RoleUpdate<'_> {
 }
 
 /// Validates the description of a role or policy.
-pub fn check_description(text: &str) -> Result<(), IamError> {
-    if text.chars().count() > DESCRIPTION_CHARS_MAX {
+pub fn check_description(description: &str) -> Result<(), IamError> {
+    if description.chars().count() > DESCRIPTION_CHARS_MAX {
         let message =
             format!("A description must be at most {DESCRIPTION_CHARS_MAX} characters long.");
         return Err(IamError::ValidationError(message));
@@ -80,7 +80,7 @@ impl Directory {
         let name = format!("the trust policy of the role {}", role.entity.name);
         Some(NamedPolicy {
             name,
-            policy: role.trust_policy().ok()?,
+            policy: role.parse_trust_policy().ok()?,
         })
     }
 

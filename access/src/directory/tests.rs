@@ -18,14 +18,14 @@ struct MockStore {
     /// Display name and enabled flag, by access key.
     keys: BTreeMap<String, (String, bool)>,
     documents: BTreeMap<String, String>,
-    last_creation_id: u32,
+    last_unique_id: u32,
 }
 
 impl MockStore {
     fn with_keys(keys: &[(&str, &str)]) -> Self {
-        let keys = keys
-            .iter()
-            .map(|(key, name)| ((*key).to_owned(), ((*name).to_owned(), true)));
+        let keys = keys.iter().map(|(access_key, display_name)| {
+            ((*access_key).to_owned(), ((*display_name).to_owned(), true))
+        });
         Self {
             keys: keys.collect(),
             ..Self::default()
@@ -33,7 +33,7 @@ impl MockStore {
     }
 
     fn load_directory(&self) -> Directory {
-        let keys = self
+        let credentials = self
             .keys
             .iter()
             .map(|(access_key, (display_name, is_enabled))| Credential {
@@ -42,14 +42,14 @@ impl MockStore {
                 is_enabled: *is_enabled,
                 is_root: access_key == "root",
             });
-        Directory::load(keys, &self.documents)
+        Directory::load(credentials, &self.documents)
     }
 
     fn next_creation_info(&mut self) -> CreationInfo {
-        self.last_creation_id += 1;
+        self.last_unique_id += 1;
         CreationInfo {
             now_s: 7,
-            unique_id: format!("{:017}", self.last_creation_id),
+            unique_id: format!("{:017}", self.last_unique_id),
         }
     }
 
@@ -371,7 +371,7 @@ fn deleting_role_ends_its_sessions() {
     let mut store = MockStore::with_keys(&[("root", "root")]);
     let create_role = |store: &mut MockStore| {
         let creation = store.next_creation_info();
-        let update = RoleUpdate {
+        let initial_fields = RoleUpdate {
             trust_policy: Some(TRUST_POLICY),
             ..RoleUpdate::default()
         };
@@ -380,7 +380,9 @@ fn deleting_role_ends_its_sessions() {
             ..EntitySpec::default()
         };
         store.compute_and_apply(|directory| {
-            Ok(directory.create_role(spec, None, update, &creation)?.0)
+            Ok(directory
+                .create_role(spec, None, initial_fields, &creation)?
+                .0)
         });
         store.compute_and_apply(|directory| {
             directory.put_inline_policy(PolicyHolder::Role("job"), "p", READ_POLICY)

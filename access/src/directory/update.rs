@@ -34,7 +34,7 @@ impl Directory {
     ) -> Self {
         let documents = documents
             .into_iter()
-            .map(|(name, text)| (name.as_str(), Some(text.as_str())));
+            .map(|(document_name, text)| (document_name.as_str(), Some(text.as_str())));
         Self::default().with_updates(
             credentials.map(|credential| (credential.access_key, Some(credential))),
             documents,
@@ -182,8 +182,8 @@ impl Directory {
     fn unassign_key(&mut self, access_key: &str) {
         self.holders_by_access_key.remove(access_key);
         self.root_identities.remove(access_key);
-        if let Some(name) = self.indexes.implicit_user_by_key.remove(access_key) {
-            self.users.remove(name.as_str());
+        if let Some(user_map_key) = self.indexes.implicit_user_by_key.remove(access_key) {
+            self.users.remove(user_map_key.as_str());
         }
         for name in self
             .indexes
@@ -204,7 +204,10 @@ impl Directory {
             .iter()
             .filter_map(|access_key| indexes.credential(access_key))
             .collect();
-        for credential in credentials.iter().filter(|key| indexes.is_unlisted(key)) {
+        for credential in credentials
+            .iter()
+            .filter(|credential| indexes.is_unlisted(credential))
+        {
             for name in candidate_user_names(*credential) {
                 self.indexes.unlisted_keys_by_name.set_pair_presence(
                     &name,
@@ -272,11 +275,11 @@ mod tests {
 
     /// Renders the directory's observable state, for comparison.
     fn observable_state(directory: &Directory) -> String {
-        let users_and_arns = USER_AND_KEY_NAMES.map(|key| {
+        let users_and_arns = USER_AND_KEY_NAMES.map(|access_key| {
             (
-                directory.user_for_key(key),
+                directory.user_for_key(access_key),
                 directory
-                    .identity_for_key(key)
+                    .identity_for_key(access_key)
                     .map(|identity| identity.principal.arn.clone()),
             )
         });
@@ -303,14 +306,14 @@ mod tests {
     }
 
     fn user_or_role_document(name: &str, key_index: usize, content_selector: usize) -> String {
-        let (keys, attached) = (
+        let (keys, attached_arns) = (
             BTreeMap::from([(USER_AND_KEY_NAMES[key_index], 1)]),
             [POLICY_ARN],
         );
         match content_selector {
             1 => "unparsable".to_owned(),
             2 => json!({ "entity": { "name": name }, "boundary": POLICY_ARN, "groups": ["g"] }).to_string(),
-            _ => json!({ "entity": { "name": name }, "keys": keys, "rights": { "attached": attached } })
+            _ => json!({ "entity": { "name": name }, "keys": keys, "rights": { "attached": attached_arns } })
                 .to_string(),
         }
     }
@@ -350,10 +353,10 @@ mod tests {
 
     #[test]
     fn group_change_applies_to_unchanged_users() {
-        let policy =
+        let policy_json =
             r#"{"Version":"2012-10-17","Statement":{"Effect":"Deny","Action":"*","Resource":"*"}}"#;
         let group_document =
-            |name: &str| json!({ "rights": { "inline": { name: policy } } }).to_string();
+            |name: &str| json!({ "rights": { "inline": { name: policy_json } } }).to_string();
         let user_document =
             json!({ "entity": { "name": "a" }, "keys": { "a": 1 }, "groups": ["g"] }).to_string();
         let documents = BTreeMap::from([

@@ -25,12 +25,12 @@ impl EntitySpec<'_> {
     pub(super) fn into_entity(
         self,
         parameter_name_for_errors: &str,
-        max_name_len: usize,
+        max_name_chars: usize,
         id_prefix: &str,
         creation: &CreationInfo,
     ) -> Result<Entity, IamError> {
         let path = self.path.unwrap_or("/");
-        names::check_name(parameter_name_for_errors, self.name, max_name_len)?;
+        names::check_name(parameter_name_for_errors, self.name, max_name_chars)?;
         names::check_path(path)?;
         check_tags(&self.tags)?;
         Ok(Entity {

@@ -117,13 +117,13 @@ pub(super) fn matches_known_s3_action(action_pattern: &Pattern) -> bool {
 
 /// Rejects a statement whose resources or actions do not apply to `bucket_name`.
 pub(super) fn check_statement(statement: &Statement, bucket_name: &str) -> Result<(), ParseError> {
-    let resources = statement
+    let resource_patterns = statement
         .resources
         .iter()
         .flat_map(|resources| &resources.entries);
-    if !resources
+    if !resource_patterns
         .clone()
-        .all(|arn| arn.is_within_bucket(bucket_name))
+        .all(|arn_pattern| arn_pattern.is_within_bucket(bucket_name))
     {
         return Err(ParseError::new("Policy has invalid resource"));
     }
@@ -132,7 +132,7 @@ pub(super) fn check_statement(statement: &Statement, bucket_name: &str) -> Resul
         .as_ref()
         .is_some_and(|resources| !resources.is_negated);
     let (bucket_arns, object_arns): (Vec<&ArnPattern>, Vec<&ArnPattern>) =
-        resources.partition(|arn| arn.is_bucket_arn(bucket_name));
+        resource_patterns.partition(|arn_pattern| arn_pattern.is_bucket_arn(bucket_name));
     let MatchList {
         entries: action_patterns,
         is_negated,

@@ -111,7 +111,7 @@ fn has_only_s3_actions(statement: &Statement) -> bool {
         && actions
             .entries
             .iter()
-            .all(|action| action.literal_prefix().starts_with("s3:"))
+            .all(|action_pattern| action_pattern.literal_prefix().starts_with("s3:"))
 }
 
 /// Whether the condition can never be true, because its key is absent from every request that the

@@ -116,13 +116,14 @@ impl Condition {
             .strip_suffix("IfExists")
             .map_or((false, unquantified_name), |name| (true, name));
         let (is_negated, non_negated_name) = split_negation(base_operator_name);
-        let mut values = scalar_strings(values)?;
+        let mut policy_values = scalar_strings(values)?;
         if key.eq_ignore_ascii_case(COPY_SOURCE_KEY) {
-            values
+            policy_values
                 .iter_mut()
                 .for_each(|value| *value = value.strip_prefix('/').unwrap_or(value));
         }
-        let parsed_operator = Operator::parse(non_negated_name, &values, supports_variables)?;
+        let parsed_operator =
+            Operator::parse(non_negated_name, &policy_values, supports_variables)?;
         let parsed_operator = parsed_operator.filter(|parsed_operator| {
             !matches!(parsed_operator, Operator::Null(_))
                 || quantifier == Quantifier::Single && !if_exists
@@ -143,21 +144,21 @@ impl Condition {
     /// condition fails closed. That is, it is false in an `Allow` statement and true in a `Deny`
     /// statement.
     pub(super) fn holds(&self, request: &Request<'_>, is_allow_statement: bool) -> bool {
-        let values = request
+        let request_values = request
             .condition_values(&self.key)
             .filter(|values| values.iter().next().is_some());
         if let Operator::Null(expected_missing) = &self.operator {
-            return expected_missing.contains(&values.is_none());
+            return expected_missing.contains(&request_values.is_none());
         }
         // For `ForAllValues` and `ForAnyValue`, a key whose values are all empty strings counts as
         // missing.
-        let values = values.filter(|values| {
+        let request_values = request_values.filter(|values| {
             self.quantifier == Quantifier::Single || values.iter().any(|value| !value.is_empty())
         });
-        let Some(values) = values else {
+        let Some(request_values) = request_values else {
             return self.holds_if_key_is_missing();
         };
-        self.holds_for_values(values, request)
+        self.holds_for_values(request_values, request)
             .unwrap_or(!is_allow_statement)
     }
 
@@ -171,19 +172,23 @@ impl Condition {
         }
     }
 
-    fn holds_for_values(&self, values: ConditionValues<'_>, request: &Request<'_>) -> Option<bool> {
+    fn holds_for_values(
+        &self,
+        request_values: ConditionValues<'_>,
+        request: &Request<'_>,
+    ) -> Option<bool> {
         let value_satisfies = |value| {
             self.operator
                 .matches(value, request)
                 .map(|is_match| is_match != self.is_negated)
         };
         match self.quantifier {
-            Quantifier::Single => value_satisfies(values.single()?),
-            Quantifier::ForAllValues => values
+            Quantifier::Single => value_satisfies(request_values.single()?),
+            Quantifier::ForAllValues => request_values
                 .iter()
                 .map(value_satisfies)
                 .try_fold(true, |all_hold, holds| Some(all_hold & holds?)),
-            Quantifier::ForAnyValue => values
+            Quantifier::ForAnyValue => request_values
                 .iter()
                 .map(value_satisfies)
                 .try_fold(false, |any_holds, holds| Some(any_holds | holds?)),
@@ -238,7 +243,7 @@ impl Operator {
     /// unknown.
     fn parse(
         operator_name: &str,
-        values: &[&str],
+        policy_values: &[&str],
         supports_variables: bool,
     ) -> Result<Option<Self>, ParseError> {
         let parse_patterns = |supports_wildcards| {
@@ -251,7 +256,7 @@ impl Operator {
                     },
                 )
             };
-            values
+            policy_values
                 .iter()
                 .map(parse_pattern)
                 .collect::<Result<Box<[_]>, _>>()
@@ -272,7 +277,7 @@ impl Operator {
         {
             return Ok(Some(Self::Number(
                 comparison,
-                parse_each(values, "a number", parse_number)?,
+                parse_each(policy_values, "a number", parse_number)?,
             )));
         }
         if let Some(comparison) = operator_name
@@ -281,7 +286,7 @@ impl Operator {
         {
             return Ok(Some(Self::Date(
                 comparison,
-                parse_each(values, "a date", parse_date)?,
+                parse_each(policy_values, "a date", parse_date)?,
             )));
         }
         let parse_binary = |text: &str| STANDARD.decode(text).ok().map(Into::into);
@@ -291,16 +296,16 @@ impl Operator {
             "StringLike" => Self::String(parse_patterns(true)?),
             "ArnEquals" | "ArnLike" => {
                 let parse_arn = |text: &str| ArnPattern::parse(text, supports_variables).ok();
-                Self::Arn(parse_each(values, "an ARN", parse_arn)?)
+                Self::Arn(parse_each(policy_values, "an ARN", parse_arn)?)
             }
-            "Bool" => Self::Bool(parse_each(values, "a boolean", parse_boolean)?),
-            "BinaryEquals" => Self::Binary(parse_each(values, "base64", parse_binary)?),
+            "Bool" => Self::Bool(parse_each(policy_values, "a boolean", parse_boolean)?),
+            "BinaryEquals" => Self::Binary(parse_each(policy_values, "base64", parse_binary)?),
             "IpAddress" => Self::Ip(parse_each(
-                values,
+                policy_values,
                 "an IP address or CIDR range",
                 Network::parse,
             )?),
-            "Null" => Self::Null(parse_each(values, "a boolean", parse_boolean)?),
+            "Null" => Self::Null(parse_each(policy_values, "a boolean", parse_boolean)?),
             _ => return Ok(None),
         }))
     }
@@ -315,7 +320,9 @@ impl Operator {
             Self::StringIgnoreCase(patterns) => patterns
                 .iter()
                 .any(|pattern| pattern.matches_ignore_case(request_value, request)),
-            Self::Arn(arns) => arns.iter().any(|arn| arn.matches(request_value, request)),
+            Self::Arn(arn_patterns) => arn_patterns
+                .iter()
+                .any(|arn_pattern| arn_pattern.matches(request_value, request)),
             Self::Number(comparison, numbers) => {
                 let value = parse_number(request_value)?;
                 numbers

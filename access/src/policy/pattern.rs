@@ -216,11 +216,11 @@ fn flush_literal(tokens: &mut Vec<Token>, literal: &mut String) {
 fn parse_variable(text: &str) -> Result<(Token, &str), ParseError> {
     let invalid_variable_error = || ParseError::new(format!("Invalid policy variable: {text:?}"));
     let body = text.strip_prefix("${").ok_or_else(invalid_variable_error)?;
-    if let Some((character, remainder)) = ["*}", "?}", "$}"].iter().find_map(|escape| {
-        body.strip_prefix(escape)
-            .map(|remainder| (&escape[..1], remainder))
-    }) {
-        return Ok((Token::Literal(character.into()), remainder));
+    if let Some((character, rest)) = ["*}", "?}", "$}"]
+        .iter()
+        .find_map(|escape| body.strip_prefix(escape).map(|rest| (&escape[..1], rest)))
+    {
+        return Ok((Token::Literal(character.into()), rest));
     }
     let key_end = body.find(['}', ',']).ok_or_else(invalid_variable_error)?;
     let key = body[..key_end].trim();
@@ -231,21 +231,21 @@ fn parse_variable(text: &str) -> Result<(Token, &str), ParseError> {
         return Err(invalid_variable_error());
     };
     let after_key = &body[key_end..];
-    if let Some(remainder) = after_key.strip_prefix('}') {
-        return Ok((Token::Variable(key, None), remainder));
+    if let Some(rest) = after_key.strip_prefix('}') {
+        return Ok((Token::Variable(key, None), rest));
     }
     let quoted_default = after_key[1..]
         .trim_start()
         .strip_prefix('\'')
         .ok_or_else(invalid_variable_error)?;
-    let (default_value, remainder) = quoted_default
+    let (default_value, rest) = quoted_default
         .split_once('\'')
         .ok_or_else(invalid_variable_error)?;
-    let remainder = remainder
+    let rest = rest
         .trim_start()
         .strip_prefix('}')
         .ok_or_else(invalid_variable_error)?;
-    Ok((Token::Variable(key, Some(default_value.into())), remainder))
+    Ok((Token::Variable(key, Some(default_value.into())), rest))
 }
 
 fn match_tokens(tokens: &[Token], text: &str, request: &Request<'_>) -> bool {

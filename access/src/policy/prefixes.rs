@@ -10,15 +10,15 @@ impl Policy {
     /// Policy variables are replaced with the request's values. Access to these prefixes may still
     /// be denied: principals, actions, conditions and `Deny` statements are not considered.
     pub fn resource_prefixes(&self, request: &Request<'_>) -> Vec<String> {
-        let statements = self
+        let allow_statements = self
             .statements
             .iter()
             .filter(|statement| statement.is_allow);
-        statements
+        allow_statements
             .filter_map(|statement| statement.resources.as_ref())
             .filter(|resources| !resources.is_negated)
             .flat_map(|resources| &resources.entries)
-            .filter_map(|arn| match arn {
+            .filter_map(|arn_pattern| match arn_pattern {
                 ArnPattern::SinglePattern(pattern) => Some(pattern.resolved_prefix(request)),
                 ArnPattern::All | ArnPattern::PerPart(_) => None,
             })

@@ -109,14 +109,20 @@ impl PolicyPrincipal {
         else {
             return None;
         };
-        let (resource_type, path) = resource.split_once('/').unwrap_or((resource, ""));
+        let (resource_type, path_and_name) = resource.split_once('/').unwrap_or((resource, ""));
         let is_supported_type = match (service, resource_type) {
             ("iam", "root") => {
                 return (resource == "root" && is_account_id(account_id))
                     .then(|| Self::from_account_id(account_id));
             }
-            ("iam", "user" | "role") | ("sts", "federated-user") => !path.is_empty(),
-            ("sts", "assumed-role") => path.split('/').filter(|part| !part.is_empty()).count() == 2,
+            ("iam", "user" | "role") | ("sts", "federated-user") => !path_and_name.is_empty(),
+            ("sts", "assumed-role") => {
+                path_and_name
+                    .split('/')
+                    .filter(|part| !part.is_empty())
+                    .count()
+                    == 2
+            }
             _ => false,
         };
         let is_exact_arn = is_account_id(account_id) && !resource.contains(['*', '?']);
@@ -126,7 +132,7 @@ impl PolicyPrincipal {
     /// Returns how this entry matches `principal`, if it does.
     pub(super) fn match_principal(&self, principal: &Principal) -> Option<PrincipalMatch> {
         let direct_match_if = |is_match: bool| is_match.then_some(PrincipalMatch::Direct);
-        let own_match = match self {
+        let match_without_issuer = match self {
             Self::Wildcard => Some(PrincipalMatch::Wildcard),
             Self::Account => principal.is_in_account().then_some(PrincipalMatch::Account),
             Self::Arn(arn) if **arn == *principal.arn => Some(PrincipalMatch::Direct),
@@ -154,7 +160,7 @@ impl PolicyPrincipal {
             }
             Self::OtherAccount(_) => None,
         };
-        own_match.or_else(|| {
+        match_without_issuer.or_else(|| {
             self.match_principal(principal.issuer.as_deref()?)
                 .map(|_| PrincipalMatch::RoleOrIssuer)
         })

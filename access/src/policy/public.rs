@@ -66,8 +66,9 @@ fn makes_statement_non_public(condition: &Condition) -> bool {
         Operator::String(patterns) | Operator::StringIgnoreCase(patterns) => {
             RESTRICTING_KEYS.contains(&&*condition.key) && patterns.iter().all(Pattern::is_literal)
         }
-        Operator::Arn(arns) => {
-            RESTRICTING_KEYS.contains(&&*condition.key) && arns.iter().all(ArnPattern::is_literal)
+        Operator::Arn(arn_patterns) => {
+            RESTRICTING_KEYS.contains(&&*condition.key)
+                && arn_patterns.iter().all(ArnPattern::is_literal)
         }
         _ => false,
     }

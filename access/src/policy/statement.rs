@@ -329,9 +329,9 @@ impl<'a> StatementElements<'a> {
     }
 
     fn parse_conditions(&self, supports_variables: bool) -> Result<Box<[Condition]>, ParseError> {
-        let operators = match self.get("Condition") {
+        let operator_blocks = match self.get("Condition") {
             None => return Ok(Box::default()),
-            Some(Json::Object(operators)) => operators,
+            Some(Json::Object(operator_blocks)) => operator_blocks,
             Some(_) => {
                 return Err(ParseError::new(
                     "Syntax errors in policy. Condition must be an object",
@@ -340,10 +340,10 @@ impl<'a> StatementElements<'a> {
             }
         };
         let mut all_conditions = Vec::new();
-        for (operator_name, values_by_key) in operators {
-            let conditions =
+        for (operator_name, values_by_key) in operator_blocks {
+            let parse_result =
                 Condition::parse_operator_block(operator_name, values_by_key, supports_variables);
-            all_conditions.extend(conditions.map_err(|error| {
+            all_conditions.extend(parse_result.map_err(|error| {
                 error
                     .prepend_location(operator_name)
                     .prepend_location("Condition")

@@ -15,18 +15,25 @@ pub(super) fn parse_number(text: &str) -> Option<i128> {
         Some(digits) => (true, digits),
         None => (false, text.strip_prefix('+').unwrap_or(text)),
     };
-    let (integer, fraction) = digits.split_once('.').unwrap_or((digits, "0"));
-    let are_digits =
+    let (integer_digits, fraction_digits) = digits.split_once('.').unwrap_or((digits, "0"));
+    let is_all_digits =
         |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     let is_within_digit_limits =
-        integer.len() <= INTEGER_DIGITS_MAX && fraction.len() <= FRACTION_DIGITS_MAX;
-    if !is_within_digit_limits || !are_digits(integer) || !are_digits(fraction) {
+        integer_digits.len() <= INTEGER_DIGITS_MAX && fraction_digits.len() <= FRACTION_DIGITS_MAX;
+    if !is_within_digit_limits || !is_all_digits(integer_digits) || !is_all_digits(fraction_digits)
+    {
         return None;
     }
-    let padding_digit_count = u32::try_from(FRACTION_DIGITS_MAX - fraction.len()).ok()?;
-    let fraction_billionths = fraction.parse::<i128>().ok()? * 10_i128.pow(padding_digit_count);
-    let value = integer.parse::<i128>().ok()? * FIXED_POINT_SCALE + fraction_billionths;
-    Some(if is_negative { -value } else { value })
+    let padding_digit_count = u32::try_from(FRACTION_DIGITS_MAX - fraction_digits.len()).ok()?;
+    let fraction_billionths =
+        fraction_digits.parse::<i128>().ok()? * 10_i128.pow(padding_digit_count);
+    let scaled_value =
+        integer_digits.parse::<i128>().ok()? * FIXED_POINT_SCALE + fraction_billionths;
+    Some(if is_negative {
+        -scaled_value
+    } else {
+        scaled_value
+    })
 }
 
 /// Parses a time into nanoseconds since the Unix epoch. Accepts `2024`, `2024-05`, `2024-05-01`,
@@ -186,7 +193,7 @@ mod tests {
 
     #[test]
     fn w3c_dates_and_epoch_seconds_are_parsed() {
-        let expected = Some(1_714_557_600 * FIXED_POINT_SCALE);
+        let expected_ns = Some(1_714_557_600 * FIXED_POINT_SCALE);
         for text in [
             "2024-05-01T10:00Z",
             "2024-05-01T10:00:00Z",
@@ -194,7 +201,7 @@ mod tests {
             "2024-05-01T04:30-05:30",
             "1714557600",
         ] {
-            assert_eq!(parse_date(text), expected, "{text}");
+            assert_eq!(parse_date(text), expected_ns, "{text}");
         }
         assert_eq!(parse_date("2024"), parse_date("2024-01-01T00:00Z"));
         assert_eq!(parse_date("2024-05"), parse_date("2024-05-01"));
@@ -224,24 +231,30 @@ mod tests {
 
     #[test]
     fn network_contains_its_addresses() {
-        let contains = |cidr: &str, address: &str| {
+        let network_contains = |cidr: &str, address: &str| {
             Network::parse(cidr)
                 .expect(cidr)
                 .contains(address.parse().expect(address))
         };
         assert!(
-            contains("203.0.113.0/24", "203.0.113.255")
-                && !contains("203.0.113.0/24", "203.0.114.0")
+            network_contains("203.0.113.0/24", "203.0.113.255")
+                && !network_contains("203.0.113.0/24", "203.0.114.0")
         );
-        assert!(contains("203.0.113.7", "203.0.113.7") && !contains("203.0.113.7", "203.0.113.6"));
         assert!(
-            contains("0.0.0.0/0", "1.2.3.4")
-                && !contains("0.0.0.0/0", "::1")
-                && contains("::/0", "::1")
+            network_contains("203.0.113.7", "203.0.113.7")
+                && !network_contains("203.0.113.7", "203.0.113.6")
         );
-        assert!(contains("10.0.0.0/8", "::ffff:10.1.2.3"));
-        assert!(contains("2001:DB8:1234:5678::/64", "2001:db8:1234:5678::9"));
-        assert!(!contains(
+        assert!(
+            network_contains("0.0.0.0/0", "1.2.3.4")
+                && !network_contains("0.0.0.0/0", "::1")
+                && network_contains("::/0", "::1")
+        );
+        assert!(network_contains("10.0.0.0/8", "::ffff:10.1.2.3"));
+        assert!(network_contains(
+            "2001:DB8:1234:5678::/64",
+            "2001:db8:1234:5678::9"
+        ));
+        assert!(!network_contains(
             "2001:DB8:1234:5678::/64",
             "2001:db8:1234:5679::9"
         ));

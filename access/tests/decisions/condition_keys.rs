@@ -1,7 +1,7 @@
 //! Checks tenfour's table of condition keys against AWS's documentation. Also tests the policy
 //! validation that uses the table.
 
-use crate::scenario::{Scenario, context, document, user};
+use crate::scenario::{Scenario, context, policy_document, user};
 use tenfour_access::condition_keys::{
     KeyAvailability, applies_to_action, availability_of_key, with_dependent_actions,
 };
@@ -71,10 +71,10 @@ fn condition_keys_apply_only_to_actions_that_use_them() {
 }
 
 fn bucket_policy(effect: &str, action: &str, condition_json: &str) -> Policy {
-    let statement = format!(
+    let statement_json = format!(
         r#"{{"Effect": "{effect}", "Principal": "*", "Action": "{action}", "Resource": "arn:aws:s3:::data/*", "Condition": {condition_json}}}"#
     );
-    Policy::parse_bucket(&document(&statement), "data").unwrap()
+    Policy::parse_bucket(&policy_document(&statement_json), "data").unwrap()
 }
 
 #[test]

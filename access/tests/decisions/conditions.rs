@@ -379,14 +379,14 @@ const SET_OPERATOR_CASES: &[ConditionCase] = &[
 ];
 
 fn condition_holds(effect: &str, condition_json: &str, context_entries: &[(&str, &str)]) -> bool {
-    let statement = format!(
+    let statement_json = format!(
         r#"{{"Effect": "{effect}", "Action": "*", "Resource": "*", "Condition": {condition_json}}}"#
     );
-    let allow_all = r#"{"Effect": "Allow", "Action": "*", "Resource": "*"}"#;
+    let allow_all_statement = r#"{"Effect": "Allow", "Action": "*", "Resource": "*"}"#;
     let identity_statements = if effect == "Deny" {
-        format!("{statement}, {allow_all}")
+        format!("{statement_json}, {allow_all_statement}")
     } else {
-        statement
+        statement_json
     };
     let scenario = Scenario {
         identity_policy: &identity_statements,
@@ -583,9 +583,9 @@ fn resources_match_as_documented() {
         ),
     ];
     let request_context = context(&[("s3:prefix", "*")]);
-    for (label, version, resource_pattern, resource, should_match) in cases {
+    for (label, policy_version, resource_pattern, resource, should_match) in cases {
         let policy_json = format!(
-            r#"{{"Version": "{version}", "Statement": {{"Effect": "Allow", "Action": "s3:*", "Resource": "{resource_pattern}"}}}}"#
+            r#"{{"Version": "{policy_version}", "Statement": {{"Effect": "Allow", "Action": "s3:*", "Resource": "{resource_pattern}"}}}}"#
         );
         let policy = tenfour_access::Policy::parse_identity(&policy_json).unwrap();
         let policies = [std::sync::Arc::new(tenfour_access::NamedPolicy {
@@ -616,7 +616,7 @@ fn resources_match_as_documented() {
 #[test]
 fn request_context_cannot_override_principal_condition_keys() {
     let string_equals_holds = |principal: &tenfour_access::Principal, values_by_key_json: &str| {
-        let statement = format!(
+        let statement_json = format!(
             r#"{{"Effect": "Allow", "Action": "*", "Resource": "*", "Condition": {{"StringEquals": {values_by_key_json}}}}}"#
         );
         let spoofed_context = context(&[
@@ -625,7 +625,7 @@ fn request_context_cannot_override_principal_condition_keys() {
             ("aws:userid", "x"),
         ]);
         let scenario = Scenario {
-            identity_policy: &statement,
+            identity_policy: &statement_json,
             ..Scenario::default()
         };
         scenario

@@ -93,8 +93,8 @@ impl AuthorizationCase {
     }
 
     fn resolve_identity(&self, directory: &Directory, caller: Caller) -> Identity {
-        let federated_subject = |issuer_key: &str| SessionSubject::Federated {
-            access_key: issuer_key.into(),
+        let federated_subject = |issuer_access_key: &str| SessionSubject::Federated {
+            access_key: issuer_access_key.into(),
             secret_digest: String::new(),
             name: "guest".into(),
         };

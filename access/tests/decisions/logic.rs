@@ -23,18 +23,18 @@ fn bucket_allow_statement(principal_json: &str) -> String {
 /// <https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_evaluation-logic.html>.
 #[test]
 fn explicit_deny_always_wins() {
-    let (alice, public_allow, no_policies) = (
+    let (alice, public_allow_statement, no_policies) = (
         user("alice"),
         bucket_allow_statement(r#""*""#),
         Scenario::default(),
     );
     let denying_bucket_policy = format!(
-        "{public_allow}, {}",
+        "{public_allow_statement}, {}",
         bucket_statement("Deny", r#""Principal": "*""#)
     );
     let allowing_scenario = Scenario {
         identity_policy: ALLOW_GET,
-        resource_policy: &public_allow,
+        resource_policy: &public_allow_statement,
         is_bucket_owner: true,
         has_acl_grant: true,
         ..no_policies
@@ -283,7 +283,7 @@ fn bucket_policy_applies_to_named_principals() {
             .map(|requester| scenario.can_get_object(requester));
         assert_eq!(actual_allowed, expected_allowed, "{principal_json}");
     }
-    let boundary_and_session_deny = |principal_json: &str, requester: &Principal| {
+    let denials_by_boundary_and_session = |principal_json: &str, requester: &Principal| {
         let policy = bucket_allow_statement(principal_json);
         let allowed_with_boundary = Scenario {
             resource_policy: &policy,
@@ -301,20 +301,20 @@ fn bucket_policy_applies_to_named_principals() {
     };
     let role_principal_json = format!(r#"{{"AWS": "arn:aws:iam::{account_id}:role/reader"}}"#);
     assert_eq!(
-        boundary_and_session_deny(&role_principal_json, &role_session),
+        denials_by_boundary_and_session(&role_principal_json, &role_session),
         (true, true),
         "a grant to a role must be limited by both the boundary and the session policy"
     );
     let session_principal_json =
         format!(r#"{{"AWS": "arn:aws:sts::{account_id}:assumed-role/reader/job"}}"#);
     assert_eq!(
-        boundary_and_session_deny(&session_principal_json, &role_session),
+        denials_by_boundary_and_session(&session_principal_json, &role_session),
         (false, false),
         "a grant to a role session must be limited by neither the boundary nor the session policy"
     );
     let user_principal_json = format!(r#"{{"AWS": "arn:aws:iam::{account_id}:user/alice"}}"#);
     assert_eq!(
-        boundary_and_session_deny(&user_principal_json, &alice),
+        denials_by_boundary_and_session(&user_principal_json, &alice),
         (false, true),
         "a grant to a user must be limited by the session policy but not by the boundary"
     );
@@ -405,24 +405,23 @@ fn assuming_a_role_requires_an_allow_in_its_trust_policy() {
             r#"{{"Effect": "Allow", "Principal": {principal_json}, "Action": "sts:AssumeRole"}}"#
         )
     };
-    let is_allowed =
-        |identity_statements: &str, trust_statement_text: &str, requester: &Principal| {
-            let scenario = Scenario {
-                identity_policy: identity_statements,
-                resource_policy: trust_statement_text,
-                is_bucket_owner: true,
-                has_acl_grant: true,
-                ..Scenario::default()
-            };
-            scenario
-                .decide(
-                    requester,
-                    "sts:AssumeRole",
-                    "arn:aws:iam::000000000000:role/reader",
-                    &context(&[]),
-                )
-                .is_allowed
+    let is_allowed = |identity_statements: &str, trust_statement: &str, requester: &Principal| {
+        let scenario = Scenario {
+            identity_policy: identity_statements,
+            resource_policy: trust_statement,
+            is_bucket_owner: true,
+            has_acl_grant: true,
+            ..Scenario::default()
         };
+        scenario
+            .decide(
+                requester,
+                "sts:AssumeRole",
+                "arn:aws:iam::000000000000:role/reader",
+                &context(&[]),
+            )
+            .is_allowed
+    };
     let alice = user("alice");
     assert!(
         !is_allowed(allow_assume_role, "", &alice)
@@ -527,7 +526,7 @@ fn public_status_matches_s3() {
     ];
     for (principal_json, condition_json, expected_public) in cases {
         let policy_json =
-            crate::scenario::document(&allow_statement(principal_json, condition_json));
+            crate::scenario::policy_document(&allow_statement(principal_json, condition_json));
         let policy = Policy::parse_bucket(&policy_json, "data").unwrap();
         assert_eq!(
             policy.is_public(),
@@ -535,7 +534,8 @@ fn public_status_matches_s3() {
             "{principal_json} {condition_json}"
         );
     }
-    let deny_policy = crate::scenario::document(&bucket_statement("Deny", r#""Principal": "*""#));
+    let deny_policy =
+        crate::scenario::policy_document(&bucket_statement("Deny", r#""Principal": "*""#));
     assert!(
         !Policy::parse_bucket(&deny_policy, "data")
             .unwrap()

@@ -69,9 +69,9 @@ impl TestRequest {
         }
     }
 
-    fn condition_holds(&self, operator_name: &str, key: &str, policy_values: &[&str]) -> bool {
-        let values = self.condition_values(key);
-        let value_satisfies = |value: &str| match operator_name
+    fn condition_holds(&self, operator: &str, key: &str, policy_values: &[&str]) -> bool {
+        let request_values = self.condition_values(key);
+        let value_satisfies = |value: &str| match operator
             .trim_start_matches("ForAllValues:")
             .trim_start_matches("ForAnyValue:")
         {
@@ -87,16 +87,22 @@ impl TestRequest {
             }),
             other => panic!("the reference evaluator does not support the operator {other}"),
         };
-        match operator_name {
-            "Null" => policy_values.contains(&if values.is_empty() { "true" } else { "false" }),
-            _ if operator_name.starts_with("ForAllValues:") => {
-                values.iter().all(|value| value_satisfies(value))
+        match operator {
+            "Null" => policy_values.contains(&if request_values.is_empty() {
+                "true"
+            } else {
+                "false"
+            }),
+            _ if operator.starts_with("ForAllValues:") => {
+                request_values.iter().all(|value| value_satisfies(value))
             }
-            _ if operator_name.starts_with("ForAnyValue:") => {
-                values.iter().any(|value| value_satisfies(value))
+            _ if operator.starts_with("ForAnyValue:") => {
+                request_values.iter().any(|value| value_satisfies(value))
             }
-            "StringLikeIfExists" | "StringNotEquals" if values.is_empty() => true,
-            _ => values.first().is_some_and(|value| value_satisfies(value)),
+            "StringLikeIfExists" | "StringNotEquals" if request_values.is_empty() => true,
+            _ => request_values
+                .first()
+                .is_some_and(|value| value_satisfies(value)),
         }
     }
 
@@ -360,7 +366,7 @@ fn arb_request() -> impl Strategy<Value = TestRequest> {
         "arn:aws:s3:::data/aéb",
         "arn:aws:s3:::b/aabbaba",
     ];
-    let optional_context_entry = |key: &'static str| {
+    let arb_optional_context_entry = |key: &'static str| {
         let value = select(&["", "a", "alice", "ab", "bab", "ababba"][..]);
         prop::option::of(value).prop_map(move |value| value.map(|value| (key, value)))
     };
@@ -378,8 +384,8 @@ fn arb_request() -> impl Strategy<Value = TestRequest> {
         select(principals),
         select(actions.to_vec()),
         select(resources.to_vec()),
-        optional_context_entry("s3:prefix"),
-        optional_context_entry("s3:delimiter"),
+        arb_optional_context_entry("s3:prefix"),
+        arb_optional_context_entry("s3:delimiter"),
         tag_key_entries,
     )
         .prop_map(|(principal, action, resource, prefix, delimiter, tags)| {

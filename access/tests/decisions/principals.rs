@@ -1,7 +1,7 @@
 //! Tests that the principals named in a policy are bound to their unique ids when the policy is
 //! stored. Also tests that the policy linter reports statements that have no effect.
 
-use crate::scenario::document;
+use crate::scenario::policy_document;
 use std::collections::BTreeMap;
 use tenfour_access::directory::PolicyHolder;
 use tenfour_access::{
@@ -31,7 +31,7 @@ fn directory_with_user(name: &str, path: &str, id: &str) -> Directory {
 }
 
 fn deny_policy(principal_json: &str) -> String {
-    document(&format!(
+    policy_document(&format!(
         r#"{{"Effect": "Deny", "Principal": {principal_json}, "Action": "s3:*", "Resource": "arn:aws:s3:::data/*"}}"#
     ))
 }
@@ -209,7 +209,7 @@ fn ineffective_statements_are_reported() {
         ),
         ("s3:GetObjekt", "{}", 1),
     ] {
-        let policy_json = document(&format!(
+        let policy_json = policy_document(&format!(
             r#"{{"Effect": "Deny", "Action": "{action}", "Resource": "*", "Condition": {condition_json}}}"#
         ));
         assert_eq!(

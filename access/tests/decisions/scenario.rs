@@ -64,18 +64,19 @@ pub struct Scenario<'a> {
 }
 
 /// Wraps `statements` in a policy document.
-pub fn document(statements: &str) -> String {
+pub fn policy_document(statements: &str) -> String {
     format!(r#"{{"Version": "2012-10-17", "Statement": [{statements}]}}"#)
 }
 
 fn parse_named_policy(name: &str, statements: &str) -> Option<Arc<NamedPolicy>> {
-    let parse = if name == "resource" {
+    let parser = if name == "resource" {
         Policy::parse_resource
     } else {
         Policy::parse_identity
     };
-    let parse_policy =
-        || parse(&document(statements)).unwrap_or_else(|error| panic!("{error}: {statements}"));
+    let parse_policy = || {
+        parser(&policy_document(statements)).unwrap_or_else(|error| panic!("{error}: {statements}"))
+    };
     (!statements.is_empty()).then(|| {
         Arc::new(NamedPolicy {
             name: name.to_owned(),
@@ -100,13 +101,13 @@ impl Scenario<'_> {
             .iter()
             .filter_map(|text| parse_named_policy("session", text))
             .collect();
-        let (boundary, resource_policy) = (
+        let (boundary_policy, resource_policy) = (
             parse_named_policy("boundary", self.boundary_policy),
             parse_named_policy("resource", self.resource_policy),
         );
         let applicable_policies = ApplicablePolicies {
             identity_policies: &identity_policies,
-            permissions_boundary: boundary.as_deref(),
+            permissions_boundary: boundary_policy.as_deref(),
             session_policies: &session_policies,
             resource_policy: resource_policy.as_deref(),
             is_bucket_owner: self.is_bucket_owner,

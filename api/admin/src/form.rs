@@ -108,8 +108,11 @@ fn parse_parameters(encoded_forms: &[&[u8]]) -> Result<Parameters, ApiError> {
         .map(|(name, value)| {
             // Some editors start a file with a byte order mark, so strip it from policy documents.
             let is_policy = name == "Policy" || name.ends_with("PolicyDocument");
-            let text = value.strip_prefix('\u{feff}').filter(|_| is_policy);
-            (name.into_owned(), text.unwrap_or(&value).to_owned())
+            let value_without_bom = value.strip_prefix('\u{feff}').filter(|_| is_policy);
+            (
+                name.into_owned(),
+                value_without_bom.unwrap_or(&value).to_owned(),
+            )
         })
         .collect())
 }

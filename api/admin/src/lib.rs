@@ -58,7 +58,7 @@ struct ApiHandler {
     /// Held during each change to users, groups, roles and policies, so that changes run one at a
     /// time.
     change_lock: Mutex<()>,
-    admin: AdminState,
+    admin_state: AdminState,
 }
 
 impl ApiHandler {
@@ -78,11 +78,11 @@ impl ApiHandler {
             memory_budget,
             oidc_issuers,
             change_lock: Mutex::new(()),
-            admin: AdminState::new(
+            admin_state: AdminState::new(
                 &http_config.audit,
                 admin_config.metrics_history.clone(),
                 admin_config.deployment.clone(),
-                admin_config.commands.clone(),
+                admin_config.command_registry.clone(),
             ),
         }
     }
@@ -144,16 +144,16 @@ impl ApiHandler {
             .cloned()
             .unwrap_or_else(|| RequestContext::new(None, ""));
         if parts.uri.path().starts_with(admin::ADMIN_PATH_PREFIX) {
-            return Ok(admin::handle(self, &mut parts, body, request_context).await);
+            return Ok(admin::handle_admin_request(self, &mut parts, body, request_context).await);
         }
         let request_id = request_context.request_id.clone();
         let mut service = AwsService::Iam;
         let mut operation_name = String::new();
         let handle_call = async {
-            let form = form::read_form(&parts, body, &self.memory_budget).await?;
-            service = call::detect_service(&form.parameters)?;
+            let payload = form::read_form(&parts, body, &self.memory_budget).await?;
+            service = call::detect_service(&payload.parameters)?;
             let call = self
-                .authenticate_call(&mut parts, form, service.name(), request_context)
+                .authenticate_call(&mut parts, payload, service.name(), request_context)
                 .await?;
             operation_name.clone_from(&call.operation_name);
             match service {
@@ -174,7 +174,7 @@ impl ApiHandler {
     async fn authenticate_call(
         &self,
         parts: &mut Parts,
-        form: form::CallPayload,
+        payload: form::CallPayload,
         service_name: &'static str,
         request_context: RequestContext,
     ) -> Result<Call, ApiError> {
@@ -183,7 +183,7 @@ impl ApiHandler {
         let session: Option<Arc<Session>> = parts.extensions.get().cloned();
         let signing_credentials = signature::verify_signature(
             parts,
-            &form.body_bytes,
+            &payload.body_bytes,
             service_name,
             &self.secret_key_provider,
         )
@@ -202,11 +202,15 @@ impl ApiHandler {
             }
             None => None,
         };
-        let operation_name = form.parameters.get("Action").unwrap_or_default().to_owned();
+        let operation_name = payload
+            .parameters
+            .get("Action")
+            .unwrap_or_default()
+            .to_owned();
         let condition_keys = call::global_condition_keys(parts, &request_context);
         Ok(Call {
             operation_name,
-            parameters: form.parameters,
+            parameters: payload.parameters,
             requester,
             identity,
             session,

@@ -31,7 +31,7 @@ pub struct AdminConfig {
     /// The console's settings. Set only on the console's listener.
     pub console: Option<ConsoleConfig>,
     /// The operator commands that the admin API can run. `None` by default.
-    pub commands: Option<Arc<dyn CommandRegistry>>,
+    pub command_registry: Option<Arc<dyn CommandRegistry>>,
 }
 
 impl AdminConfig {

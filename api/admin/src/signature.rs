@@ -37,7 +37,7 @@ struct SignatureParams {
     /// Has the form `date/region/service/aws4_request`.
     credential_scope: String,
     signed_headers: Vec<String>,
-    signature: String,
+    signature_hex: String,
     timestamp: String,
     /// How long after `timestamp` the signature is valid. Set only for a presigned request, whose
     /// signature is in the query.
@@ -195,14 +195,14 @@ fn parse_query_signature(query: &Query) -> Result<SignatureParams, ApiError> {
         incomplete_signature_error("X-Amz-Expires must be a number of seconds, at most one week.")
     })?;
     let expires_in = Some(Duration::seconds(i64::from(expires_s)));
-    let (credential, signature) = (
+    let (credential, signature_hex) = (
         required_parameter("X-Amz-Credential")?,
         required_parameter("X-Amz-Signature")?,
     );
     SignatureParams::new(
         credential,
         required_parameter("X-Amz-SignedHeaders")?,
-        signature,
+        signature_hex,
         required_parameter("X-Amz-Date")?,
         expires_in,
     )
@@ -211,8 +211,8 @@ fn parse_query_signature(query: &Query) -> Result<SignatureParams, ApiError> {
 impl SignatureParams {
     fn new(
         credential: &str,
-        signed_headers: &str,
-        signature: &str,
+        signed_headers_text: &str,
+        signature_hex: &str,
         timestamp: &str,
         expires_in: Option<Duration>,
     ) -> Result<Self, ApiError> {
@@ -235,7 +235,7 @@ impl SignatureParams {
                     "Credential must be KEY/DATE/REGION/SERVICE/aws4_request.",
                 )
             })?;
-        let signed_headers: Vec<String> = signed_headers
+        let signed_headers: Vec<String> = signed_headers_text
             .split(';')
             .map(str::to_ascii_lowercase)
             .collect();
@@ -248,7 +248,7 @@ impl SignatureParams {
             access_key: access_key.to_owned(),
             credential_scope: credential_scope.to_owned(),
             signed_headers,
-            signature: signature.to_owned(),
+            signature_hex: signature_hex.to_owned(),
             timestamp: timestamp.to_owned(),
             expires_in,
         })
@@ -375,7 +375,7 @@ fn canonical_header_value(headers: &HeaderMap, name: &str) -> Result<String, Api
 
 /// Whether `params.signature` was made with `secret_key`. Compares in constant time.
 fn signature_matches(secret_key: &str, params: &SignatureParams, string_to_sign: &str) -> bool {
-    let signature = hex::decode(&params.signature).unwrap_or_default();
+    let signature = hex::decode(&params.signature_hex).unwrap_or_default();
     SigningKey::derive_for_scope(secret_key, &params.credential_scope)
         .verify(string_to_sign.as_bytes(), &signature)
 }

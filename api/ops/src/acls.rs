@@ -23,7 +23,7 @@ impl From<AclError> for Rejection {
 }
 
 /// Returns the bucket settings that restrict ACLs: object ownership and the public access block.
-pub fn acl_controls(settings: &BucketSettings) -> BucketAclSettings {
+pub fn bucket_acl_settings(settings: &BucketSettings) -> BucketAclSettings {
     let public_access = PublicAccessBlock::from_settings(settings);
     BucketAclSettings {
         ownership: ownership(settings),
@@ -71,7 +71,7 @@ pub async fn apply_new_object_acl(
     let (bucket, settings) = authorized_bucket_and_settings(access_request, &config)?;
     check_grantees(requested_acl, &config)?;
     let writer_id = access_request.writer(&config);
-    let acl = acl_controls(&settings).resolve_new_object_acl(
+    let acl = bucket_acl_settings(&settings).resolve_new_object_acl(
         requested_acl,
         writer_id.as_deref(),
         &bucket.owner,
@@ -100,7 +100,7 @@ pub async fn resolve_bucket_acl(
     let config = backend.refresh_config().await?;
     let (bucket, settings) = authorized_bucket_and_settings(access_request, &config)?;
     check_grantees(requested_acl, &config)?;
-    Ok(acl_controls(&settings).resolve_bucket_acl(requested_acl, &bucket.owner)?)
+    Ok(bucket_acl_settings(&settings).resolve_bucket_acl(requested_acl, &bucket.owner)?)
 }
 
 /// Validates and returns the new ACL of an existing object.
@@ -113,8 +113,12 @@ pub async fn resolve_object_acl(
     let config = backend.refresh_config().await?;
     let (bucket, settings) = authorized_bucket_and_settings(access_request, &config)?;
     check_grantees(requested_acl, &config)?;
-    let object_owner = object_acl(&bucket, &settings, attributes).owner_id;
-    Ok(acl_controls(&settings).resolve_object_acl(requested_acl, &object_owner, &bucket.owner)?)
+    let object_owner_id = object_acl(&bucket, &settings, attributes).owner_id;
+    Ok(bucket_acl_settings(&settings).resolve_object_acl(
+        requested_acl,
+        &object_owner_id,
+        &bucket.owner,
+    )?)
 }
 
 /// Authorizes CreateBucket, and initializes the new bucket's object ownership, public access block
@@ -156,7 +160,7 @@ pub async fn authorize_and_init_bucket(
     check_grantees(requested_acl, &config)?;
     let owner_access_key =
         owner_for_new_bucket(&config, &*requester.identity(&config)?)?.access_key;
-    let acl = acl_controls(settings)
+    let acl = bucket_acl_settings(settings)
         .resolve_bucket_acl(requested_acl, &owner_access_key)
         .map_err(|error| match error {
             AclError::AclsDisabled => AclError::BucketOwnerEnforced,

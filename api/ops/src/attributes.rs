@@ -86,16 +86,16 @@ pub fn split_attributes(mut headers: Headers) -> (Headers, Attributes) {
 }
 
 /// Records the owner and ACL grants of a new object in an internal header.
-pub fn set_acl_header(headers: &mut Headers, owner: String, grants: Option<String>) {
-    let header_value = serde_json::json!([owner, grants]).to_string();
+pub fn set_acl_header(headers: &mut Headers, owner_id: String, encoded_grants: Option<String>) {
+    let header_value = serde_json::json!([owner_id, encoded_grants]).to_string();
     headers.0.retain(|(name, _)| name != ACL_HEADER);
     headers.0.push((ACL_HEADER.to_owned(), header_value));
 }
 
 /// Records the owner of a new object, unless one is already set.
-pub fn set_owner_if_absent(headers: &mut Headers, owner: Option<&str>) {
-    if let Some(owner) = owner.filter(|_| headers.get(ACL_HEADER).is_none()) {
-        set_acl_header(headers, owner.to_owned(), None);
+pub fn set_owner_if_absent(headers: &mut Headers, owner_id: Option<&str>) {
+    if let Some(owner_id) = owner_id.filter(|_| headers.get(ACL_HEADER).is_none()) {
+        set_acl_header(headers, owner_id.to_owned(), None);
     }
 }
 
@@ -116,11 +116,11 @@ pub fn set_encryption_header(headers: &mut Headers, encryption: &Encryption) {
 
 /// Returns the parameters that `set_encryption_header` recorded.
 pub fn parse_encryption_header(headers: &Headers) -> Option<Encryption> {
-    let (kind, data_key, key_id, context, bucket_key): (_, String, _, _, _) =
+    let (kind, data_key_base64, key_id, context, bucket_key): (_, String, _, _, _) =
         serde_json::from_str(headers.get(ENCRYPTION_HEADER)?).ok()?;
     Some(Encryption {
         kind,
-        data_key: BASE64.decode(data_key).ok()?,
+        data_key: BASE64.decode(data_key_base64).ok()?,
         key_id,
         context,
         bucket_key,
@@ -402,7 +402,7 @@ pub fn check_tags(tags: &[(String, String)], max_tag_count: usize) -> Result<(),
 
 /// Whether an earlier tag has the same key as the tag at `index`.
 fn is_duplicate_tag(tags: &[(String, String)], index: usize) -> bool {
-    let tag_key = tags.get(index).map(|(name, _)| name);
+    let tag_key = tags.get(index).map(|(key, _)| key);
     tags.iter()
         .take(index)
         .any(|(earlier_key, _)| Some(earlier_key) == tag_key)

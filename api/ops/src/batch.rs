@@ -93,7 +93,7 @@ pub async fn open_many(
             }
         };
         let lookup_result = lookup_results.next().flatten();
-        let object = match lookup_result
+        let authorized_object = match lookup_result
             .and_then(|result| authorize_lookup_result(backend, &config, read, result))
         {
             Some(Err(error)) => {
@@ -111,13 +111,13 @@ pub async fn open_many(
         };
         results.push(None);
         deferred_opens.push(Box::pin(async move {
-            let result = open_and_unlock(backend, read, object, customer_key).await;
+            let result = open_and_unlock(backend, read, authorized_object, customer_key).await;
             (read_index, result.map_err(Rejection::from))
         }));
     }
-    let mut deferred_opens =
+    let mut deferred_open_results =
         futures::stream::iter(deferred_opens).buffer_unordered(CONCURRENT_OPENS_MAX);
-    while let Some((read_index, result)) = deferred_opens.next().await {
+    while let Some((read_index, result)) = deferred_open_results.next().await {
         results[read_index] = Some(result);
     }
     results.into_iter().flatten().collect()

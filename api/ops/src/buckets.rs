@@ -28,7 +28,7 @@ pub(super) fn owner_for_new_bucket(
     let owner_user = identity
         .canonical_id
         .as_ref()
-        .and_then(|owner| config.users.get(owner));
+        .and_then(|owner_id| config.users.get(owner_id));
     owner_user
         .or_else(|| root_user(config))
         .cloned()
@@ -64,11 +64,11 @@ pub async fn list(
 pub async fn create(
     backend: &dyn Backend,
     requester: &Requester,
-    name: BucketName,
+    bucket_name: BucketName,
     settings: BucketSettings,
 ) -> Result<Bucket, OpError> {
     let config = backend.refresh_config().await?;
-    let bucket_arn = format!("arn:aws:s3:::{name}");
+    let bucket_arn = format!("arn:aws:s3:::{bucket_name}");
     let identity = requester.authorize_account_action(&config, "s3:CreateBucket", &bucket_arn)?;
     let object_lock_actions = [
         "s3:PutBucketVersioning",
@@ -86,14 +86,14 @@ pub async fn create(
     // is supported at every cluster feature level.
     let command = if settings == BucketSettings::default() {
         ClusterCommand::CreateBucket {
-            name,
-            owner: owner_access_key,
+            name: bucket_name,
+            owner_access_key,
             created_ms,
         }
     } else {
         ClusterCommand::CreateBucketWithSettings {
-            name,
-            owner: owner_access_key,
+            name: bucket_name,
+            owner_access_key,
             created_ms,
             settings,
         }
@@ -106,7 +106,7 @@ pub async fn create(
 
 /// Authorizes the request against the latest cluster configuration, and returns the requested
 /// bucket.
-pub async fn find(
+pub async fn authorized_bucket(
     backend: &dyn Backend,
     access_request: &AccessRequest,
 ) -> Result<Bucket, OpError> {
@@ -129,7 +129,7 @@ pub async fn change_settings(
     access_request: &AccessRequest,
     change: BucketChange,
 ) -> Result<(), OpError> {
-    let bucket = find(backend, access_request).await?.id;
+    let bucket = authorized_bucket(backend, access_request).await?.id;
     backend
         .commit_cluster_command(ClusterCommand::ChangeBucket { bucket, change })
         .await
@@ -150,7 +150,7 @@ pub async fn delete_bucket(
 ) -> Result<(), OpError> {
     let Bucket {
         id: bucket, state, ..
-    } = find(backend, access_request).await?;
+    } = authorized_bucket(backend, access_request).await?;
     // Treat a bucket that is being imported from another store as not empty, because some of its
     // objects may not have been copied yet.
     if backend
@@ -263,7 +263,7 @@ async fn has_no_objects_or_uploads(
     bucket: BucketId,
 ) -> Result<bool, OpError> {
     loop {
-        let group_ids = backend.index_groups();
+        let group_ids = backend.index_group_ids();
         for group_id in &group_ids {
             let build_query = |_: &AuthorizedBucket| IndexQuery::IsEmpty { bucket };
             match backend
@@ -277,7 +277,7 @@ async fn has_no_objects_or_uploads(
         }
         // If a metadata group was split meanwhile, the loop above may have missed the new group, so
         // check all groups again.
-        if backend.index_groups() == group_ids {
+        if backend.index_group_ids() == group_ids {
             return Ok(true);
         }
     }

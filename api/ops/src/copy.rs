@@ -217,7 +217,7 @@ where
 /// `ObjectSource`).
 pub struct RelaySource {
     stream: Box<dyn BodyStream>,
-    buffered_bytes: Bytes,
+    buffered_data: Bytes,
     total_bytes: u64,
     bytes_read: u64,
     hashers: Option<MultiChecksumHasher>,
@@ -233,7 +233,7 @@ impl RelaySource {
     ) -> Self {
         Self {
             stream,
-            buffered_bytes: Bytes::new(),
+            buffered_data: Bytes::new(),
             total_bytes,
             bytes_read: 0,
             hashers: Some(MultiChecksumHasher::new(checksum_kinds)),
@@ -255,12 +255,12 @@ impl RelaySource {
             .min(prefetch_bytes);
         let mut prefetched_data = Vec::with_capacity(prefetch_bytes);
         while prefetched_data.len() < prefetch_bytes {
-            let Some(bytes) = self.stream.next().await else {
+            let Some(chunk) = self.stream.next().await else {
                 break;
             };
-            prefetched_data.extend_from_slice(&bytes?);
+            prefetched_data.extend_from_slice(&chunk?);
         }
-        self.buffered_bytes = prefetched_data.into();
+        self.buffered_data = prefetched_data.into();
         Ok(())
     }
 }
@@ -272,9 +272,9 @@ impl ObjectSource for RelaySource {
     }
 
     async fn read(&mut self, buffer: &mut [u8]) -> Result<usize, SourceError> {
-        while self.buffered_bytes.is_empty() {
+        while self.buffered_data.is_empty() {
             match self.stream.next().await {
-                Some(Ok(bytes)) => self.buffered_bytes = bytes,
+                Some(Ok(chunk)) => self.buffered_data = chunk,
                 Some(Err(error)) => {
                     self.read_error = Some(error);
                     return Err(SourceError::Truncated);
@@ -284,8 +284,8 @@ impl ObjectSource for RelaySource {
             }
         }
         let chunk = self
-            .buffered_bytes
-            .split_to(self.buffered_bytes.len().min(buffer.len()));
+            .buffered_data
+            .split_to(self.buffered_data.len().min(buffer.len()));
         let (filled_buffer, _) = buffer.split_at_mut(chunk.len());
         filled_buffer.copy_from_slice(&chunk);
         if let Some(hashers) = &mut self.hashers {
@@ -332,16 +332,16 @@ mod tests {
         }
     }
 
-    async fn read_to_end(relay: &mut RelaySource) -> Result<Vec<u8>, SourceError> {
+    async fn read_to_end(relay_source: &mut RelaySource) -> Result<Vec<u8>, SourceError> {
         let (mut data, mut buffer) = (Vec::new(), [0; 3]);
         loop {
-            match relay.read(&mut buffer).await? {
+            match relay_source.read(&mut buffer).await? {
                 0 => {
                     let etag = tenfour_types::ETag {
                         md5: [0; 16],
                         parts: None,
                     };
-                    return relay
+                    return relay_source
                         .finish(ComputedDigests {
                             etag,
                             md5: None,
@@ -357,33 +357,39 @@ mod tests {
 
     #[tokio::test]
     async fn bytes_are_relayed_in_order() {
-        let mut relay = RelaySource::new(
+        let mut relay_source = RelaySource::new(
             Box::new(MockBodyStream(vec![Ok("hello "), Ok(""), Ok("world")])),
             11,
             Vec::new(),
         );
-        assert_eq!(read_to_end(&mut relay).await.unwrap(), b"hello world");
+        assert_eq!(
+            read_to_end(&mut relay_source).await.unwrap(),
+            b"hello world"
+        );
     }
 
     #[tokio::test]
     async fn prefetched_bytes_come_first() {
         for prefetch_bytes in [0, 1, 8, 100] {
-            let mut relay = RelaySource::new(
+            let mut relay_source = RelaySource::new(
                 Box::new(MockBodyStream(vec![Ok("hello "), Ok("wo"), Ok("rld")])),
                 11,
                 Vec::new(),
             );
-            relay.prefetch_to_heap(prefetch_bytes).await.unwrap();
-            assert!(relay.buffered_bytes.len() >= prefetch_bytes.min(11));
-            assert_eq!(read_to_end(&mut relay).await.unwrap(), b"hello world");
+            relay_source.prefetch_to_heap(prefetch_bytes).await.unwrap();
+            assert!(relay_source.buffered_data.len() >= prefetch_bytes.min(11));
+            assert_eq!(
+                read_to_end(&mut relay_source).await.unwrap(),
+                b"hello world"
+            );
         }
-        let mut relay = RelaySource::new(
+        let mut relay_source = RelaySource::new(
             Box::new(MockBodyStream(vec![Err(ReadError::Overloaded)])),
             11,
             Vec::new(),
         );
         assert!(matches!(
-            relay.prefetch_to_heap(9).await,
+            relay_source.prefetch_to_heap(9).await,
             Err(ReadError::Overloaded)
         ));
     }
@@ -409,8 +415,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn failed_or_short_read_fails_copy_with_cause() {
-        let mut relay = RelaySource::new(
+    async fn failed_or_short_read_fails_the_copy() {
+        let mut relay_source = RelaySource::new(
             Box::new(MockBodyStream(vec![
                 Ok("hello"),
                 Err(ReadError::ShardsUnavailable("x".into())),
@@ -418,13 +424,16 @@ mod tests {
             11,
             Vec::new(),
         );
-        assert!(read_to_end(&mut relay).await.is_err());
+        assert!(read_to_end(&mut relay_source).await.is_err());
         assert!(matches!(
-            relay.read_error,
+            relay_source.read_error,
             Some(ReadError::ShardsUnavailable(_))
         ));
-        let mut relay =
+        let mut relay_source =
             RelaySource::new(Box::new(MockBodyStream(vec![Ok("hello")])), 11, Vec::new());
-        assert_eq!(read_to_end(&mut relay).await, Err(SourceError::Truncated));
+        assert_eq!(
+            read_to_end(&mut relay_source).await,
+            Err(SourceError::Truncated)
+        );
     }
 }

@@ -262,8 +262,8 @@ impl StageTimings {
     pub fn time_closure<T>(&self, work: impl FnOnce() -> T) -> T {
         let started_at = Instant::now();
         let result = work();
-        let nanos = started_at.elapsed().as_nanos() as u64;
-        self.record_execution(nanos, nanos);
+        let elapsed_nanos = started_at.elapsed().as_nanos() as u64;
+        self.record_execution(elapsed_nanos, elapsed_nanos);
         result
     }
 

@@ -45,7 +45,7 @@ impl DeleteRequest {
             conditions,
             bypass_governance,
         } = self.clone();
-        let has_only_object_precondition = conditions
+        let has_only_precondition = conditions
             == DeleteConditions {
                 precondition: conditions.precondition.clone(),
                 ..DeleteConditions::default()
@@ -62,7 +62,7 @@ impl DeleteRequest {
         // condition other than `conditions.precondition`.
         if notification.is_none()
             && !bucket.is_versioned()
-            && has_only_object_precondition
+            && has_only_precondition
             && matches!(version, None | Some(VersionRef::Null))
         {
             return IndexCommand::DeleteObject {

@@ -69,8 +69,8 @@ pub fn explain(config: &Config, query: &ExplainQuery) -> Result<Verdict, Explain
         .condition_keys
         .iter()
         .try_for_each(|(key, _)| validate_condition_key(key))?;
-    let access_key_record = find_enabled_access_key(config, &query.user_or_access_key)?;
-    let requester = Requester::new(&access_key_record.access_key, &access_key_record.secret_key);
+    let key_record = find_enabled_access_key(config, &query.user_or_access_key)?;
+    let requester = Requester::new(&key_record.access_key, &key_record.secret_key);
     let (source_ip_entries, other_condition_keys): (Vec<_>, Vec<_>) = query
         .condition_keys
         .iter()
@@ -162,7 +162,7 @@ fn explain_non_s3_action(
             query.user_or_access_key
         ))
     })?;
-    let condition_keys = requester.condition_context(config, &identity);
+    let condition_context = requester.condition_context(config, &identity);
     let policies = ApplicablePolicies {
         identity_policies: &identity.identity_policies,
         permissions_boundary: identity.permissions_boundary.as_deref(),
@@ -177,7 +177,7 @@ fn explain_non_s3_action(
             principal,
             action,
             resource,
-            context: &condition_keys,
+            context: &condition_context,
         },
     );
     let principal_arn = principal.arn.clone();
@@ -208,10 +208,10 @@ fn find_enabled_access_key<'a>(
             "no user has the name or access key {user_or_access_key}"
         )));
     };
-    let mut access_keys = directory
+    let mut key_records = directory
         .user_keys(user)
         .filter_map(|key| config.users.get(key.access_key));
-    access_keys.find(is_enabled).ok_or_else(|| {
+    key_records.find(is_enabled).ok_or_else(|| {
         invalid_query_error(format!(
             "user {user_or_access_key} has no enabled access key, and so cannot make requests"
         ))
@@ -233,8 +233,8 @@ mod tests {
             root: true,
         };
         config.users.insert("ROOT".into(), root);
-        let make_query = |user: &str, action: &str| ExplainQuery {
-            user_or_access_key: user.to_owned(),
+        let make_query = |user_or_access_key: &str, action: &str| ExplainQuery {
+            user_or_access_key: user_or_access_key.to_owned(),
             action: action.to_owned(),
             resource_arn: "*".to_owned(),
             condition_keys: Vec::new(),

@@ -25,7 +25,7 @@ use tokio::sync::Semaphore;
 /// The internal bucket for usage records. The ids of ordinary buckets start at 1.
 pub const USAGE_BUCKET_ID: BucketId = BucketId(0);
 /// Minimum interval between two updates of an access key's record.
-const RECORD_INTERVAL: Duration = Duration::from_mins(15);
+const RECORD_UPDATE_INTERVAL: Duration = Duration::from_mins(15);
 /// Minimum delay before a failed write of a usage record is retried. The retry happens the next
 /// time that the access key is used.
 const RETRY_INTERVAL: Duration = Duration::from_mins(1);
@@ -104,7 +104,7 @@ impl KeyUsageRecorder {
             if next_write_times.len() >= TRACKED_KEYS_MAX {
                 next_write_times.clear();
             }
-            next_write_times.insert(requester.access_key.clone(), now + RECORD_INTERVAL);
+            next_write_times.insert(requester.access_key.clone(), now + RECORD_UPDATE_INTERVAL);
         }
         let (recorder, access_key) = (self.clone(), requester.access_key.clone());
         tokio::spawn(async move { recorder.write_usage_record(access_key, service).await });

@@ -67,7 +67,7 @@ use encryption::EncryptionSettings;
 use std::sync::Arc;
 use std::time::Duration;
 use tenfour_kms::{KeyError, KeyManager};
-use tenfour_metadata_client::api::index::{IndexSuccess, VersionPage, VersionsRequest};
+use tenfour_metadata_client::api::index::{IndexSuccess, ListVersionsRequest, VersionPage};
 use tenfour_metadata_client::api::{
     ClusterCommand, ClusterRejection, Config, IndexCommand, IndexQuery, IndexRejection,
     IndexResponse, ListPage, ListRequest,
@@ -106,7 +106,9 @@ pub trait Backend: Send + Sync + 'static {
     }
     /// Returns the validator for replication destinations, or `None` if this gateway does not run
     /// replication.
-    fn replication_destination_check(&self) -> Option<Arc<dyn replication::DestinationValidator>> {
+    fn replication_destination_validator(
+        &self,
+    ) -> Option<Arc<dyn replication::DestinationValidator>> {
         None
     }
     /// Returns the manager that wraps the data keys of encrypted objects.
@@ -225,7 +227,7 @@ pub trait Backend: Send + Sync + 'static {
     /// Like `list`, for object versions.
     async fn list_versions(
         &self,
-        request: VersionsRequest,
+        request: ListVersionsRequest,
     ) -> Result<(ConfigVersion, VersionPage), OpError>;
     /// Commits a command to metadata group 0, which holds the cluster configuration. Returns once
     /// every other metadata group has also committed the new configuration version. From then on,
@@ -234,7 +236,7 @@ pub trait Backend: Send + Sync + 'static {
         &self,
         command: ClusterCommand,
     ) -> Result<tenfour_metadata_client::api::cluster::ClusterSuccess, OpError>;
-    fn index_groups(&self) -> Vec<MetaGroupId>;
+    fn index_group_ids(&self) -> Vec<MetaGroupId>;
     /// Returns the duration that lifecycle rules treat as one day. Tests can shorten it.
     fn lifecycle_day(&self) -> Duration {
         lifecycle::DEFAULT_DAY_LENGTH

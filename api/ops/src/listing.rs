@@ -6,7 +6,7 @@ use crate::{Backend, OpError};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use std::future::Future;
-use tenfour_metadata_client::api::index::{IMPORT_DOCUMENT, VersionPage, VersionsRequest};
+use tenfour_metadata_client::api::index::{IMPORT_DOCUMENT, ListVersionsRequest, VersionPage};
 use tenfour_metadata_client::api::{Config, ListPage, ListRequest};
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{BucketId, ConfigVersion, VersionRef};
@@ -75,7 +75,7 @@ pub async fn list_versions(
             prefix, delimiter, ..
         } = page_request.clone();
         let start_after_marker = start_after.clone();
-        let request = VersionsRequest {
+        let request = ListVersionsRequest {
             bucket,
             prefix,
             delimiter,

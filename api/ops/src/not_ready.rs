@@ -7,7 +7,7 @@ use tenfour_types::MetaGroupId;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NotReady {
     #[error("this gateway is shutting down")]
-    Stopping,
+    ShuttingDown,
     #[error("metadata group {0} is not responding")]
     MetadataGroupUnavailable(MetaGroupId),
     /// The placement groups, which assign data to disks, have not been created yet.

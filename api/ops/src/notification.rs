@@ -124,14 +124,18 @@ pub fn parse_event_target_arn(arn: &str) -> Option<(&str, &str)> {
 impl NotificationRules {
     /// Returns a bucket's rules, which are parsed once and cached in `settings`.
     pub fn from_settings(settings: &BucketSettings) -> Option<Arc<Self>> {
-        let text = settings.documents.get(DOCUMENT_NAME)?;
-        Some(settings.parsed_cache.get_or_init(|| Self::from_json(text)))
+        let rules_json = settings.documents.get(DOCUMENT_NAME)?;
+        Some(
+            settings
+                .parsed_cache
+                .get_or_init(|| Self::from_json(rules_json)),
+        )
     }
 
     /// Parses rules as they are stored in a bucket's settings.
-    pub fn from_json(text: &str) -> Self {
+    pub fn from_json(json: &str) -> Self {
         // Parsing cannot fail, because only `to_json` writes this document.
-        serde_json::from_str(text).unwrap_or_default()
+        serde_json::from_str(json).unwrap_or_default()
     }
 
     /// The inverse of [`NotificationRules::from_json`].
@@ -298,48 +302,48 @@ mod tests {
 
     #[test]
     fn invalid_rules_are_rejected_like_s3() {
-        let check_pair = |first: NotificationRule, second: NotificationRule| {
+        let validate_pair = |first: NotificationRule, second: NotificationRule| {
             NotificationRules(vec![first, second]).check()
         };
         let created_events = ["s3:ObjectCreated:*"];
         let put_events = ["s3:ObjectCreated:Put"];
         assert_eq!(
-            check_pair(
+            validate_pair(
                 make_rule("1", &created_events, "a/", ""),
                 make_rule("2", &put_events, "a/b", "")
             ),
             Err(RuleError::OverlappingRules)
         );
         assert_eq!(
-            check_pair(
+            validate_pair(
                 make_rule("1", &created_events, "", ".jpg"),
                 make_rule("2", &put_events, "a", "pg")
             ),
             Err(RuleError::OverlappingRules)
         );
         assert_eq!(
-            check_pair(
+            validate_pair(
                 make_rule("1", &created_events, "a/", ""),
                 make_rule("2", &put_events, "b/", "")
             ),
             Ok(())
         );
         assert_eq!(
-            check_pair(
+            validate_pair(
                 make_rule("1", &created_events, "", ".jpg"),
                 make_rule("2", &put_events, "", ".png")
             ),
             Ok(())
         );
         assert_eq!(
-            check_pair(
+            validate_pair(
                 make_rule("1", &put_events, "", ""),
                 make_rule("2", &["s3:ObjectCreated:Copy"], "", "")
             ),
             Ok(())
         );
         assert_eq!(
-            check_pair(
+            validate_pair(
                 make_rule("1", &created_events, "a/", ""),
                 make_rule("1", &put_events, "b/", "")
             ),

@@ -111,16 +111,16 @@ impl SlowClientGuard {
 
     /// Whether there is a shortage, and this body is too slow or has been idle for too long.
     fn should_evict(&self, idle_time: Duration) -> bool {
-        let (total_wait, grace_period) = (
+        let (total_wait_time, grace_period) = (
             self.window_wait_time + idle_time,
             SHORTAGE_GRACE_PERIOD.scaled(),
         );
         self.shortage_signal
             .as_ref()
             .is_some_and(ShortageSignal::is_active)
-            && total_wait >= grace_period
+            && total_wait_time >= grace_period
             && (idle_time >= grace_period
-                || self.window_bytes < bytes_at_rate(total_wait, self.min_bytes_per_second))
+                || self.window_bytes < bytes_at_rate(total_wait_time, self.min_bytes_per_second))
     }
 
     pub fn record_received(&mut self, byte_count: usize) {
@@ -161,20 +161,20 @@ impl ShortageSignal {
         self.stalled_waiter_count.load(Ordering::Relaxed) > 0
     }
 
-    /// Awaits `acquire`, a future that obtains memory or a connection. Once the wait exceeds
+    /// Awaits `acquire_future`, a future that obtains memory or a connection. Once the wait exceeds
     /// `stall_threshold`, signals a shortage until the future completes.
     pub async fn track_wait<T>(
         &self,
         stall_threshold: Duration,
-        acquire: impl Future<Output = T>,
+        acquire_future: impl Future<Output = T>,
     ) -> T {
-        let mut acquire = pin!(acquire);
-        if let Ok(output) = timeout(stall_threshold, acquire.as_mut()).await {
+        let mut acquire_future = pin!(acquire_future);
+        if let Ok(output) = timeout(stall_threshold, acquire_future.as_mut()).await {
             return output;
         }
         self.stalled_waiter_count.fetch_add(1, Ordering::Relaxed);
         let _waiter = StalledWaiter(&self.stalled_waiter_count);
-        acquire.await
+        acquire_future.await
     }
 }
 
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn slow_client_is_dropped_after_grace_and_fast_one_continues() {
+    async fn slow_client_is_dropped_after_first_window_and_fast_one_continues() {
         let mut slow_guard = SlowClientGuard::new(Duration::from_secs(9), TICK * 4);
         let mut fast_guard = SlowClientGuard::new(Duration::from_secs(9), TICK * 4);
         let mut wait_count = 0;

@@ -216,16 +216,16 @@ impl PinnedVersion {
             ReadRange::All
         };
         let size = self.manifest.size;
-        let range = requested_range
+        let byte_range = requested_range
             .to_byte_range(size)
             .ok_or(ReadError::InvalidRange { size })?;
-        let (body, transports) = self.body.read(range);
+        let (body, transports) = self.body.read(byte_range);
         let mut object = OpenObject {
             manifest: self.manifest.clone(),
             attributes: self.attributes.lock().clone(),
             version_id: self.version_id,
             part_count: None,
-            range,
+            range: byte_range,
             transports,
             body,
         };

@@ -37,19 +37,19 @@ pub fn find_unbound_deny(config: &Config, principal_arn: &str) -> Option<String>
     let has_unbound_deny = |policy: Result<Policy, PolicyError>| {
         policy.is_ok_and(|policy| policy.has_unbound_deny(principal_arn))
     };
-    let bucket = config.buckets.values().find(|bucket| {
+    let bucket_with_deny = config.buckets.values().find(|bucket| {
         let settings = config.bucket_settings(bucket.id);
         StoredPolicy::from_settings(&settings).is_some_and(|stored_policy| {
             stored_policy.principal_ids.is_empty() && has_unbound_deny(stored_policy.parse())
         })
     });
-    bucket
+    bucket_with_deny
         .map(|bucket| format!("policy of bucket {}", bucket.name))
         .or_else(|| {
             let directory = iam_directory(config);
-            let role = directory
-                .roles()
-                .find(|role| role.trust_ids.is_empty() && has_unbound_deny(role.trust_policy()))?;
+            let role = directory.roles().find(|role| {
+                role.trust_ids.is_empty() && has_unbound_deny(role.parse_trust_policy())
+            })?;
             Some(format!("trust policy of role {}", role.entity.name))
         })
 }

@@ -380,7 +380,7 @@ pub async fn list_parts(
     backend: &dyn Backend,
     access_request: &AccessRequest,
     key: &ObjectKey,
-    (manifest_version, version_id): (CommandId, VersionId),
+    (version_command_id, version_id): (CommandId, VersionId),
     part_number_marker: u32,
     limit: u32,
 ) -> Result<PartPage, OpError> {
@@ -389,7 +389,7 @@ pub async fn list_parts(
         IndexQuery::ObjectParts {
             bucket,
             key,
-            version_command_id: manifest_version,
+            version_command_id,
             version_id,
             after_part_number: part_number_marker,
             limit,

@@ -54,7 +54,7 @@ impl Rejection {
         &self.message
     }
     /// Returns whether, and how safely, the request can be retried.
-    pub fn retry(&self) -> Retry {
+    pub fn retry_advice(&self) -> Retry {
         self.retry
     }
     /// Returns the HTTP status, or `None` to use S3's standard status for the error code.
@@ -95,7 +95,7 @@ impl From<Rejection> for native::Refusal {
     }
 }
 
-fn rejection(code: &'static str, message: impl Into<Cow<'static, str>>) -> Rejection {
+fn new_rejection(code: &'static str, message: impl Into<Cow<'static, str>>) -> Rejection {
     Rejection::new(code, message)
 }
 
@@ -109,7 +109,7 @@ fn rejection_with_status(
 
 fn service_unavailable(reason: &str) -> Rejection {
     let message = format!("{reason}. Nothing was changed; try again shortly.");
-    rejection("ServiceUnavailable", message)
+    new_rejection("ServiceUnavailable", message)
         .with_header("retry-after", "1")
         .with_retry(Retry::Later)
 }
@@ -121,7 +121,7 @@ pub fn slow_down() -> Rejection {
 
 /// Returns a `SlowDown` error. `reason` says what the gateway is short of.
 pub fn slow_down_with_reason(reason: &str) -> Rejection {
-    rejection(
+    new_rejection(
         "SlowDown",
         format!("The gateway is overloaded: {reason}. Please reduce your request rate."),
     )
@@ -130,18 +130,18 @@ pub fn slow_down_with_reason(reason: &str) -> Rejection {
 }
 
 fn no_such_key() -> Rejection {
-    rejection("NoSuchKey", "The specified key does not exist.")
+    new_rejection("NoSuchKey", "The specified key does not exist.")
 }
 
 fn object_locked() -> Rejection {
-    rejection(
+    new_rejection(
         "AccessDenied",
         "Access Denied because object protected by object lock.",
     )
 }
 
 fn no_such_version() -> Rejection {
-    rejection("NoSuchVersion", "The specified version does not exist.")
+    new_rejection("NoSuchVersion", "The specified version does not exist.")
 }
 
 fn delete_marker_error(
@@ -152,7 +152,7 @@ fn delete_marker_error(
     let base_rejection = if request_has_version_id {
         let message = "The specified method is not allowed against this resource: the version is a delete \
              marker.";
-        rejection("MethodNotAllowed", message)
+        new_rejection("MethodNotAllowed", message)
             .with_header("allow", "DELETE")
             .with_header("last-modified", &http_date(modified_ms))
     } else {
@@ -166,18 +166,18 @@ fn delete_marker_error(
 fn no_such_upload() -> Rejection {
     let message = "The specified upload does not exist. The upload ID may be invalid, or the upload may \
          have been aborted or completed.";
-    rejection("NoSuchUpload", message)
+    new_rejection("NoSuchUpload", message)
 }
 
 fn precondition_failed() -> Rejection {
     let message = "At least one of the pre-conditions you specified did not hold";
-    rejection("PreconditionFailed", message)
+    new_rejection("PreconditionFailed", message)
 }
 
 fn outcome_unknown() -> Rejection {
     let message = "The metadata service did not respond in time. The change may or may not have been applied, but it was not applied \
          in part. Read it back to check, or retry the request.";
-    rejection("InternalError", message).with_retry(Retry::OutcomeUnknown)
+    new_rejection("InternalError", message).with_retry(Retry::OutcomeUnknown)
 }
 
 impl From<KeyError> for Rejection {
@@ -186,7 +186,7 @@ impl From<KeyError> for Rejection {
             // Do not log a missing or wrong master key here. The gateway already logs it elsewhere,
             // and `tenfour status` reports it.
             KeyError::NoMasterKey | KeyError::WrongMasterKey(_) => {
-                rejection("NotImplemented", error.to_string())
+                new_rejection("NotImplemented", error.to_string())
             }
             KeyError::NoSuchKey(key_id) => rejection_with_status(
                 "KMS.NotFoundException",
@@ -199,21 +199,21 @@ impl From<KeyError> for Rejection {
                 format!("Key '{key_id}' is disabled."),
             ),
             KeyError::DeniedByService(_) => {
-                rejection("AccessDenied", format!("Access Denied: {error}"))
+                new_rejection("AccessDenied", format!("Access Denied: {error}"))
             }
             KeyError::Unavailable(_) => service_unavailable(&error.to_string()),
             KeyError::WrongCustomerKey => {
                 let message = "Access Denied: Requests specifying Server Side Encryption with Customer \
                      provided keys must provide the correct secret key.";
-                rejection("AccessDenied", message)
+                new_rejection("AccessDenied", message)
             }
             KeyError::CustomerKeyNeeded => {
                 let message = "The object was stored using a form of Server Side Encryption. The correct \
                      parameters must be provided to retrieve the object.";
-                rejection("InvalidRequest", message)
+                new_rejection("InvalidRequest", message)
             }
             KeyError::Damaged | KeyError::Rejected(_) => {
-                rejection("InternalError", error.to_string())
+                new_rejection("InternalError", error.to_string())
             }
         }
     }
@@ -222,9 +222,9 @@ impl From<KeyError> for Rejection {
 impl From<AccessError> for Rejection {
     fn from(error: AccessError) -> Self {
         match error {
-            AccessError::Denied => rejection("AccessDenied", "Access Denied"),
+            AccessError::Denied => new_rejection("AccessDenied", "Access Denied"),
             AccessError::NoSuchBucket => {
-                rejection("NoSuchBucket", "The specified bucket does not exist")
+                new_rejection("NoSuchBucket", "The specified bucket does not exist")
             }
             AccessError::ImportSourceUnavailable(_) => service_unavailable(&error.to_string()),
             AccessError::QuotaExceeded(reason) => {
@@ -240,15 +240,15 @@ impl From<SourceError> for Rejection {
             SourceError::Truncated | SourceError::TooLong => {
                 let message = "You did not provide the number of bytes specified by the Content-Length HTTP \
                      header.";
-                rejection("IncompleteBody", message)
+                new_rejection("IncompleteBody", message)
             }
-            SourceError::Md5Mismatch => rejection(
+            SourceError::Md5Mismatch => new_rejection(
                 "BadDigest",
                 "The Content-MD5 you specified did not match what we received.",
             ),
             SourceError::ChecksumMismatch(checksum_name) => {
                 let checksum_name = checksum_name.to_uppercase();
-                rejection(
+                new_rejection(
                     "BadDigest",
                     format!(
                         "The {checksum_name} you specified did not match the calculated checksum."
@@ -260,12 +260,12 @@ impl From<SourceError> for Rejection {
                      does not match what was computed.";
                 rejection_with_status("XAmzContentSHA256Mismatch", 400, message)
             }
-            SourceError::Malformed(reason) => rejection("InvalidRequest", reason),
+            SourceError::Malformed(reason) => new_rejection("InvalidRequest", reason),
             SourceError::NoMemory => slow_down(),
             SourceError::TimedOut => {
                 let message = "Your socket connection to the server was not written to within the timeout \
                      period.";
-                rejection("RequestTimeout", message).with_retry(Retry::Later)
+                new_rejection("RequestTimeout", message).with_retry(Retry::Later)
             }
         }
     }
@@ -280,11 +280,11 @@ impl From<WriteError> for Rejection {
             WriteError::NoSuchKey => no_such_key(),
             WriteError::NoSuchUpload => no_such_upload(),
             WriteError::Locked => object_locked(),
-            WriteError::InsufficientFeatureLevel(reason) => rejection("NotImplemented", reason),
+            WriteError::InsufficientFeatureLevel(reason) => new_rejection("NotImplemented", reason),
             WriteError::TooLarge => {
                 let message = "Your proposed upload exceeds the maximum allowed size for a single PUT. Use \
                      a multipart upload.";
-                rejection("EntityTooLarge", message)
+                new_rejection("EntityTooLarge", message)
             }
             WriteError::DisksFull(reason) => {
                 let message =
@@ -312,7 +312,7 @@ impl From<ReadError> for Rejection {
                 has_version_id,
             } => delete_marker_error(id, modified_ms, has_version_id),
             ReadError::InvalidRange { size } => {
-                rejection("InvalidRange", "The requested range is not satisfiable")
+                new_rejection("InvalidRange", "The requested range is not satisfiable")
                     .with_header("content-range", &format!("bytes */{size}"))
             }
             ReadError::NoSuchPart => rejection_with_status(
@@ -324,7 +324,7 @@ impl From<ReadError> for Rejection {
             ReadError::ShardsUnavailable(_) | ReadError::MetadataUnavailable(_) => {
                 service_unavailable(&error.to_string())
             }
-            ReadError::Undecryptable(_) => rejection("InternalError", error.to_string()),
+            ReadError::Undecryptable(_) => new_rejection("InternalError", error.to_string()),
         }
     }
 }
@@ -335,17 +335,17 @@ impl From<ClusterRejection> for Rejection {
             ClusterRejection::BucketExists => {
                 let message = "The requested bucket name is not available: it is owned by another user. \
                      Select a different name.";
-                rejection("BucketAlreadyExists", message)
+                new_rejection("BucketAlreadyExists", message)
             }
             ClusterRejection::BucketOwnedByYou => {
                 let message = "Your previous request to create the named bucket succeeded and you already \
                      own it.";
-                rejection("BucketAlreadyOwnedByYou", message)
+                new_rejection("BucketAlreadyOwnedByYou", message)
             }
             ClusterRejection::NoSuchBucket => AccessError::NoSuchBucket.into(),
             ClusterRejection::DeletionAttemptSuperseded => OpError::BucketClosing.into(),
             ClusterRejection::BucketNotEmpty => bucket_not_empty(),
-            ClusterRejection::TooManyBuckets => rejection(
+            ClusterRejection::TooManyBuckets => new_rejection(
                 "TooManyBuckets",
                 "You have attempted to create more buckets than allowed",
             ),
@@ -363,9 +363,9 @@ impl From<ClusterRejection> for Rejection {
             ClusterRejection::ConfigTooLarge
             | ClusterRejection::BucketSettingsTooLarge
             | ClusterRejection::OwnerSettingsFull { .. } => {
-                rejection("EntityTooLarge", error.to_string())
+                new_rejection("EntityTooLarge", error.to_string())
             }
-            other => rejection("InternalError", other.to_string()),
+            other => new_rejection("InternalError", other.to_string()),
         }
     }
 }
@@ -373,7 +373,7 @@ impl From<ClusterRejection> for Rejection {
 fn bucket_not_empty() -> Rejection {
     let message = "The bucket you tried to delete is not empty. Delete all objects, versions and delete \
          markers first.";
-    rejection("BucketNotEmpty", message)
+    new_rejection("BucketNotEmpty", message)
 }
 
 impl From<OpError> for Rejection {
@@ -387,7 +387,7 @@ impl From<OpError> for Rejection {
             OpError::BucketNotEmpty => bucket_not_empty(),
             OpError::BucketClosing => {
                 let message = "The bucket is being deleted. Please try again.";
-                rejection("OperationAborted", message).with_retry(Retry::Later)
+                new_rejection("OperationAborted", message).with_retry(Retry::Later)
             }
             OpError::NoSuchKey => no_such_key(),
             OpError::NoSuchUpload => no_such_upload(),
@@ -395,7 +395,7 @@ impl From<OpError> for Rejection {
             OpError::IsDeleteMarker => {
                 let message = "The specified method is not allowed against this resource: the version is a \
                      delete marker.";
-                rejection("MethodNotAllowed", message)
+                new_rejection("MethodNotAllowed", message)
                     .with_header("allow", "DELETE")
                     .with_header("x-amz-delete-marker", "true")
             }
@@ -405,28 +405,28 @@ impl From<OpError> for Rejection {
                     "Part {part_number} could not be found. It may not have been uploaded, or its \
                      entity tag or checksum does not match."
                 );
-                rejection("InvalidPart", message)
+                new_rejection("InvalidPart", message)
             }
             OpError::InvalidPartOrder => {
                 let message = "The list of parts was not in ascending order. The parts list must be \
                      specified in order by part number.";
-                rejection("InvalidPartOrder", message)
+                new_rejection("InvalidPartOrder", message)
             }
             OpError::PartTooSmall(part_number) => {
                 let message = format!(
                     "Your proposed upload is smaller than the minimum allowed size: part {part_number}."
                 );
-                rejection("EntityTooSmall", message)
+                new_rejection("EntityTooSmall", message)
             }
-            OpError::ObjectTooLarge => rejection(
+            OpError::ObjectTooLarge => new_rejection(
                 "EntityTooLarge",
                 "The object would exceed the maximum allowed size.",
             ),
             OpError::ChecksumMismatch(checksum_name) => {
                 SourceError::ChecksumMismatch(checksum_name).into()
             }
-            OpError::InvalidRequest(reason) => rejection("InvalidRequest", reason),
-            OpError::InsufficientFeatureLevel(reason) => rejection("NotImplemented", reason),
+            OpError::InvalidRequest(reason) => new_rejection("InvalidRequest", reason),
+            OpError::InsufficientFeatureLevel(reason) => new_rejection("NotImplemented", reason),
             OpError::Metadata(reason) => {
                 service_unavailable(&format!("The metadata service is unavailable: {reason}"))
             }

@@ -413,7 +413,7 @@ impl Requester {
         if let Some(request_context) = self
             .request_context
             .as_ref()
-            .filter(|context| !context.is_recorded(action, resource, &decision))
+            .filter(|request_context| !request_context.is_recorded(action, resource, &decision))
         {
             request_context.record_verdict(Verdict {
                 principal_arn: identity.principal.arn.clone(),
@@ -439,12 +439,12 @@ impl Requester {
                 .iter()
                 .for_each(|(key, value)| context.add(key, value.clone()));
         }
-        for (name, value) in iam_directory(config)
+        for (tag_name, value) in iam_directory(config)
             .principal_tags(&identity.principal)
             .into_iter()
             .flatten()
         {
-            let key = format!("aws:PrincipalTag/{name}");
+            let key = format!("aws:PrincipalTag/{tag_name}");
             // Session tags take precedence over the role's tags.
             if context.get(&key).is_none() {
                 context.add(&key, &**value);
@@ -454,8 +454,8 @@ impl Requester {
             if let Some(client_ip) = request_context.client_ip {
                 context.add("aws:SourceIp", client_ip.to_canonical().to_string());
             }
-            if let Some(version) = request_context.tls_version {
-                context.add("s3:TlsVersion", version);
+            if let Some(tls_version) = request_context.tls_version {
+                context.add("s3:TlsVersion", tls_version);
             }
             if let Some(region) = &request_context.region {
                 context.add("aws:RequestedRegion", &**region);
@@ -530,7 +530,7 @@ mod tests {
         config
     }
 
-    fn access_request(
+    fn make_access_request(
         access_key: &str,
         bucket_name: &str,
         expected_owner: Option<&str>,
@@ -543,33 +543,33 @@ mod tests {
     fn only_owner_and_root_are_allowed() {
         let config = config();
         assert!(
-            access_request("alice", "photos", None)
+            make_access_request("alice", "photos", None)
                 .check(&config)
                 .is_ok()
         );
         assert!(
-            access_request("root", "photos", None)
+            make_access_request("root", "photos", None)
                 .check(&config)
                 .is_ok()
         );
         assert_eq!(
-            access_request("bob", "photos", None).check(&config),
+            make_access_request("bob", "photos", None).check(&config),
             Err(AccessError::Denied)
         );
         assert_eq!(
-            access_request("carol", "photos", None).check(&config),
+            make_access_request("carol", "photos", None).check(&config),
             Err(AccessError::Denied)
         );
         assert_eq!(
-            access_request("alice", "none", None).check(&config),
+            make_access_request("alice", "none", None).check(&config),
             Err(AccessError::NoSuchBucket)
         );
         assert_eq!(
-            access_request("alice", "photos", Some("bob")).check(&config),
+            make_access_request("alice", "photos", Some("bob")).check(&config),
             Err(AccessError::Denied)
         );
         assert!(
-            access_request("alice", "photos", Some("alice"))
+            make_access_request("alice", "photos", Some("alice"))
                 .check(&config)
                 .is_ok()
         );
@@ -580,17 +580,17 @@ mod tests {
         let config = config();
         let decision_recorded_for_failure =
             |earlier_checks: &[(&str, &'static str, Option<&str>)]| {
-                let context = RequestContext::new(None, "id");
+                let request_context = RequestContext::new(None, "id");
                 let make_request = |access_key: &str, action: &'static str, key: Option<&str>| {
-                    access_request(access_key, "photos", None)
-                        .with_request_context(Some(&context))
+                    make_access_request(access_key, "photos", None)
+                        .with_request_context(Some(&request_context))
                         .for_actions(&[action], key)
                 };
                 for &(access_key, action, key) in earlier_checks {
                     let _ = make_request(access_key, action, key).check(&config);
                 }
                 make_request("alice", "s3:GetObject", Some("key")).record_failure("AccessDenied");
-                let entry = context.audit_trail().first_entry().unwrap();
+                let entry = request_context.audit_trail().first_entry().unwrap();
                 assert_eq!(entry.verdict.resource_arn, "arn:aws:s3:::photos/key");
                 assert_eq!(entry.error_code.as_deref(), Some("AccessDenied"));
                 entry.verdict.decision
@@ -610,13 +610,13 @@ mod tests {
         let mut config = config();
         config.users.get_mut("alice").unwrap().enabled = false;
         assert_eq!(
-            access_request("alice", "photos", None).check(&config),
+            make_access_request("alice", "photos", None).check(&config),
             Err(AccessError::Denied)
         );
         let alice = config.users.get_mut("alice").unwrap();
         (alice.enabled, alice.secret_key) = (true, "another".into());
         assert_eq!(
-            access_request("alice", "photos", None).check(&config),
+            make_access_request("alice", "photos", None).check(&config),
             Err(AccessError::Denied)
         );
     }

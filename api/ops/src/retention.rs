@@ -127,10 +127,12 @@ pub(super) async fn wait_if_retention_just_expired(
     version_ref: Option<VersionRef>,
 ) -> bool {
     let lookup_authorizer = LookupAuthorizer(access_request);
-    let object = backend
+    let lookup_result = backend
         .get(&lookup_authorizer, key, version_ref, ReadRange::Head)
         .await;
-    let retention = object.ok().and_then(|object| object.attributes.retention);
+    let retention = lookup_result
+        .ok()
+        .and_then(|object| object.attributes.retention);
     match retention.filter(|retention| retention.until_ms <= now_ms()) {
         Some(retention) => {
             backend

@@ -86,9 +86,9 @@ struct SessionSecretDocument {
 }
 
 /// Returns the IAM document that stores a new session secret.
-pub fn new_session_secret_document(secret: [u8; 32]) -> String {
+pub fn new_session_secret_document(session_secret: [u8; 32]) -> String {
     serde_json::to_string(&SessionSecretDocument {
-        secret: hex::encode(secret),
+        secret: hex::encode(session_secret),
     })
     .unwrap_or_default()
 }
@@ -96,10 +96,10 @@ pub fn new_session_secret_document(secret: [u8; 32]) -> String {
 /// Returns the keyring, or `None` if no session has ever been issued.
 pub fn session_keyring(config: &Config) -> Option<Arc<SessionKeyring>> {
     let keyring = config.version_cache.get_or_init(|| {
-        let text = config.identities.documents.get(SESSION_SECRET_DOCUMENT)?;
-        let document: SessionSecretDocument = serde_json::from_str(text).ok()?;
-        let secret: [u8; 32] = hex::decode(document.secret).ok()?.try_into().ok()?;
-        Some(Arc::new(SessionKeyring::new(&secret)))
+        let document_json = config.identities.documents.get(SESSION_SECRET_DOCUMENT)?;
+        let document: SessionSecretDocument = serde_json::from_str(document_json).ok()?;
+        let session_secret: [u8; 32] = hex::decode(document.secret).ok()?.try_into().ok()?;
+        Some(Arc::new(SessionKeyring::new(&session_secret)))
     });
     Option::clone(&keyring)
 }
@@ -174,8 +174,8 @@ pub fn is_session_valid(config: &Config, session: &Session, secret_key: &str) ->
 }
 
 impl SessionKeyring {
-    fn new(secret: &[u8; 32]) -> Self {
-        let derive = |context| blake3::derive_key(context, secret);
+    fn new(session_secret: &[u8; 32]) -> Self {
+        let derive = |context| blake3::derive_key(context, session_secret);
         Self {
             token_key: derive(TOKEN_KEY_KDF_CONTEXT).into(),
             secret_derivation_key: derive(SECRET_KEY_KDF_CONTEXT),
@@ -377,7 +377,7 @@ mod tests {
                 "{index}"
             );
         }
-        for token in [
+        for malformed_token in [
             "",
             "x",
             "not base64!",
@@ -386,9 +386,9 @@ mod tests {
             &"A".repeat(TOKEN_BYTES_MAX + 1),
         ] {
             assert_eq!(
-                verify_token(&config, token, "ASIAEXAMPLE", 1),
+                verify_token(&config, malformed_token, "ASIAEXAMPLE", 1),
                 Err(TokenError::Invalid),
-                "{token}"
+                "{malformed_token}"
             );
         }
     }

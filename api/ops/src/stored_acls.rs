@@ -35,11 +35,11 @@ pub fn are_enabled(settings: &BucketSettings) -> bool {
 /// Returns the effective ACL of a bucket.
 pub fn bucket_acl(bucket: &Bucket, settings: &BucketSettings) -> Arc<Acl> {
     let parse_acl = || {
-        let text = settings
+        let encoded_grants = settings
             .documents
             .get(ACL_DOCUMENT)
             .filter(|_| are_enabled(settings));
-        Acl::from_encoded_grants(&bucket.owner, text.map(String::as_str))
+        Acl::from_encoded_grants(&bucket.owner, encoded_grants.map(String::as_str))
     };
     let cached_acl = settings.parsed_cache.get_or_init(parse_acl);
     // The cached ACL may name the bucket's previous owner. When a user is deleted, root takes over

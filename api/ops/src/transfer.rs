@@ -124,7 +124,7 @@ impl AuthorizedBucket {
         let rule = rules.find_matching_rule(kind, key)?;
         let (target_name, _) = parse_event_target_arn(&rule.arn)?;
         let EventOrigin {
-            access_key,
+            access_key: user,
             client_ip,
             request_id,
             ..
@@ -133,7 +133,7 @@ impl AuthorizedBucket {
         let target_name = target_name.to_owned();
         Some(EventNotification {
             kind,
-            user: access_key,
+            user,
             client_address: client_ip,
             request_id,
             timestamp_ms,
@@ -163,7 +163,7 @@ impl AuthorizedBucket {
         let default_retention = self
             .settings
             .object_lock
-            .and_then(|lock| lock.default_retention);
+            .and_then(|object_lock| object_lock.default_retention);
         let default_retention = default_retention.filter(|_| attributes.retention.is_none());
         if let Some(default_retention) = default_retention {
             let until_ms =

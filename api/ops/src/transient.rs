@@ -164,20 +164,20 @@ mod tests {
 
     #[test]
     fn checksums_match_test_vectors() {
-        for (kind, value) in TEST_VECTORS {
-            let value = hex::decode(value).unwrap();
+        for (kind, digest_hex) in TEST_VECTORS {
+            let digest = hex::decode(digest_hex).unwrap();
             assert_eq!(
                 (
-                    value.len(),
+                    digest.len(),
                     TransientChecksumKind::parse(&kind.name().to_uppercase())
                 ),
                 (kind.digest_len(), Some(kind))
             );
-            assert_eq!(verify(kind, Some(value.clone()), Vec::new()), Ok(()));
-            assert_eq!(verify(kind, None, value.clone()), Ok(()));
+            assert_eq!(verify(kind, Some(digest.clone()), Vec::new()), Ok(()));
+            assert_eq!(verify(kind, None, digest.clone()), Ok(()));
             let mismatch_error = Err(SourceError::ChecksumMismatch(kind.name()));
             assert_eq!(
-                verify(kind, Some(vec![0; kind.digest_len()]), value),
+                verify(kind, Some(vec![0; kind.digest_len()]), digest),
                 mismatch_error
             );
             assert_eq!(

@@ -123,7 +123,7 @@ pub async fn with_upload_context(
     let (Ok(key), Ok(upload_id)) = (ObjectKey::new(key), upload_id_text.parse()) else {
         return access_request;
     };
-    let parts_page = list_parts(
+    let list_result = list_parts(
         backend,
         &LookupAuthorizer(&access_request),
         &key,
@@ -132,7 +132,7 @@ pub async fn with_upload_context(
         1,
     )
     .await;
-    let upload_headers = parts_page
+    let upload_headers = list_result
         .map(|page| page.upload.headers)
         .unwrap_or_default();
     let encryption_headers = response_headers::for_object(
@@ -240,7 +240,7 @@ pub async fn complete(
     backend: &dyn Backend,
     access_request: &AccessRequest,
     key: &ObjectKey,
-    upload: UploadId,
+    upload_id: UploadId,
     completion: &CompleteUploadRequest,
 ) -> Result<CompletedUpload, OpError> {
     check_part_count_and_order(&completion.parts)?;
@@ -252,9 +252,9 @@ pub async fn complete(
     )
     .await?;
     let access_request = &access_request.with_event_kind(EventKind::Complete);
-    let manifest = match fetch_all_parts(backend, access_request, key, upload).await {
-        Ok((upload_view, stored_parts)) => {
-            let manifest = build_manifest(&upload_view, &stored_parts, completion)?;
+    let manifest = match fetch_all_parts(backend, access_request, key, upload_id).await {
+        Ok((upload, stored_parts)) => {
+            let manifest = build_manifest(&upload, &stored_parts, completion)?;
             backend
                 .check_quota_for_completion(access_request, key)
                 .await?;
@@ -262,7 +262,7 @@ pub async fn complete(
         }
         // An earlier request may have completed the upload. Send the command anyway. If the upload
         // was completed, the metadata service returns the original result.
-        Err(OpError::NoSuchUpload) => placeholder_manifest(upload, completion),
+        Err(OpError::NoSuchUpload) => placeholder_manifest(upload_id, completion),
         Err(error) => return Err(error),
     };
     let (headers, attributes) = attributes::split_attributes(manifest.headers.clone());
@@ -295,14 +295,14 @@ pub async fn complete(
             None => IndexCommand::CompleteUpload {
                 bucket,
                 key,
-                upload,
+                upload: upload_id,
                 precondition,
                 manifest,
             },
             Some(new_version) => IndexCommand::CompleteVersionedUpload {
                 bucket,
                 key,
-                upload,
+                upload: upload_id,
                 precondition,
                 manifest,
                 new_version,
@@ -311,14 +311,14 @@ pub async fn complete(
     };
     let authorizer = write_encryption.wrap_authorizer(access_request);
     let commit_result = backend.commit(&authorizer, key, &build_command).await;
-    let commit_outcome = commit_result.map_err(|error| {
+    let commit_success = commit_result.map_err(|error| {
         if authorizer.has_encryption_changed() {
             WriteError::EncryptionChanged.into()
         } else {
             error
         }
     })?;
-    let (etag, committed_version_id) = match commit_outcome {
+    let (etag, committed_version_id) = match commit_success {
         IndexSuccess::Completed { etag, .. } => (etag, None),
         IndexSuccess::CompletedVersion {
             etag, version_id, ..

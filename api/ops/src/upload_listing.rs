@@ -57,12 +57,12 @@ pub async fn list(
             return Ok(page);
         }
         for upload in batch {
-            let prefix = common_prefix(&upload.key, request);
+            let upload_common_prefix = common_prefix(&upload.key, request);
             let is_already_listed = |prefix: &String| {
                 marker_common_prefix.as_ref() == Some(prefix)
                     || page.common_prefixes.contains(prefix)
             };
-            if prefix.as_ref().is_some_and(is_already_listed) {
+            if upload_common_prefix.as_ref().is_some_and(is_already_listed) {
                 if start_after
                     .as_ref()
                     .is_none_or(|(key, _)| *key < upload.key)
@@ -75,7 +75,7 @@ pub async fn list(
                 page.next_marker = last_listed_marker;
                 return Ok(page);
             }
-            match prefix {
+            match upload_common_prefix {
                 Some(prefix) => {
                     start_after = Some(marker_after_prefix(&prefix));
                     last_listed_marker = Some((prefix.clone(), None));
@@ -114,7 +114,7 @@ async fn fetch_batch(
     request: &ListUploadsRequest,
     start_after: Option<(String, Option<UploadId>)>,
 ) -> Result<Vec<UploadView>, OpError> {
-    let (mut merged_uploads, group_ids) = (Vec::new(), backend.index_groups());
+    let (mut merged_uploads, group_ids) = (Vec::new(), backend.index_group_ids());
     for group_id in group_ids.iter().copied() {
         let build_query = |bucket: &AuthorizedBucket| IndexQuery::Uploads {
             bucket: bucket.id,
@@ -131,7 +131,7 @@ async fn fetch_batch(
         }
     }
     // If a metadata group was split during these queries, the uploads that moved could be missing.
-    if backend.index_groups() != group_ids {
+    if backend.index_group_ids() != group_ids {
         return Err(MetadataError::GroupSplit.into());
     }
     merged_uploads.sort_by(|a, b| (&a.key, a.upload).cmp(&(&b.key, b.upload)));

@@ -170,12 +170,18 @@ impl<'a> IncomingBody<'a> {
                     current_chunk: None,
                 })
             }
-            TransferMode::Pull(ranges) => {
-                let offered_bytes: u64 = ranges.iter().map(|range| u64::from(range.bytes)).sum();
-                if ranges.len() > PULL_RANGES_MAX || offered_bytes != size {
+            TransferMode::Pull(remote_ranges) => {
+                let offered_bytes: u64 = remote_ranges
+                    .iter()
+                    .map(|range| u64::from(range.bytes))
+                    .sum();
+                if remote_ranges.len() > PULL_RANGES_MAX || offered_bytes != size {
                     return Err(SourceError::Truncated.into());
                 }
-                let nonempty_ranges = ranges.into_iter().filter(|range| range.bytes > 0).collect();
+                let nonempty_ranges = remote_ranges
+                    .into_iter()
+                    .filter(|range| range.bytes > 0)
+                    .collect();
                 Transfer::Pull(PullTransfer {
                     remote_ranges: nonempty_ranges,
                     pending_reads: VecDeque::new(),
@@ -248,16 +254,16 @@ impl PushTransfer<'_> {
                     .connection
                     .grant_write(buffer, 0..chunk_len, GRANT_TTL.scaled());
             let grant = grant.map_err(|_| SourceError::Truncated)?;
-            let (request_id, chunk_index, remote) =
+            let (request_id, chunk_number, remote) =
                 (self.request_id, self.next_chunk_index, grant.remote());
-            self.open_grants.push_back((chunk_index, grant, permit));
+            self.open_grants.push_back((chunk_number, grant, permit));
             self.next_chunk_index += 1;
             self.granted_bytes += chunk_len as u64;
             session
                 .sender
                 .send(&ToClient::WriteHere {
                     request_id,
-                    chunk_number: chunk_index,
+                    chunk_number,
                     remote,
                 })
                 .await
@@ -324,7 +330,7 @@ impl PullTransfer {
                 return Ok(());
             };
             let chunk_len_u32 = chunk_len as u32;
-            let source = range
+            let remote_source = range
                 .subrange(0, chunk_len_u32)
                 .ok_or(SourceError::Truncated)?;
             match range
@@ -334,7 +340,11 @@ impl PullTransfer {
                 Some(remaining) => *range = remaining,
                 None => drop(self.remote_ranges.pop_front()),
             }
-            let post_result = session.sender.connection.post_read(buffer, source).await;
+            let post_result = session
+                .sender
+                .connection
+                .post_read(buffer, remote_source)
+                .await;
             self.pending_reads.push_back((
                 post_result.map_err(|_| SourceError::Truncated)?,
                 chunk_len,
@@ -489,7 +499,7 @@ impl ObjectSource for IncomingBody<'_> {
         if self.bytes_read != self.size {
             return Err(SourceError::Truncated);
         }
-        let digest = match &self.blake3_hasher {
+        let actual_digest = match &self.blake3_hasher {
             Some(hasher) => Some(hasher.finalize()),
             None => digests
                 .crc64
@@ -497,7 +507,7 @@ impl ObjectSource for IncomingBody<'_> {
                 .map(blake3::Hash::from_bytes),
         };
         // `blake3::Hash` compares in constant time.
-        if digest != Some(blake3::Hash::from_bytes(self.expected_digests.body_digest)) {
+        if actual_digest != Some(blake3::Hash::from_bytes(self.expected_digests.body_digest)) {
             return Err(SourceError::SignatureMismatch);
         }
         let checksums = hashers.finish(&digests);

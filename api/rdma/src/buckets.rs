@@ -53,14 +53,14 @@ impl SessionContext {
             } if headers.0.is_empty() && content.size == 0 => self.create_bucket(bucket_name).await,
             Operation::Delete { .. } => {
                 let access = new_access_request(self, bucket_name, expected_owner)?;
-                let delete_request = access_request_for_operation(
+                let delete_access = access_request_for_operation(
                     &access,
                     "DeleteBucket",
                     None,
                     VersionSelector::None,
                     &Headers::default(),
                 );
-                buckets::delete_bucket(&*self.server.backend, &delete_request).await?;
+                buckets::delete_bucket(&*self.server.backend, &delete_access).await?;
                 Ok(Response::Deleted)
             }
             _ => Err(Rejection::new(
@@ -71,22 +71,22 @@ impl SessionContext {
         }
     }
 
-    async fn create_bucket(&self, name: &str) -> Result<Response, Rejection> {
+    async fn create_bucket(&self, bucket_name: &str) -> Result<Response, Rejection> {
         let invalid_name_error = |error: tenfour_types::NameError| {
             Rejection::new("InvalidBucketName", error.to_string())
         };
-        let name = BucketName::new(name).map_err(invalid_name_error)?;
+        let bucket_name = BucketName::new(bucket_name).map_err(invalid_name_error)?;
         let (backend, requester) = (&*self.server.backend, &self.requester);
         let mut settings = BucketSettings::default();
         acls::authorize_and_init_bucket(
             backend,
-            (requester, &name),
+            (requester, &bucket_name),
             None,
             &Acl::default(),
             &mut settings,
         )
         .await?;
-        buckets::create(backend, requester, name, settings).await?;
+        buckets::create(backend, requester, bucket_name, settings).await?;
         Ok(Response::Stored {
             etag: NO_ETAG,
             checksums: Vec::new(),

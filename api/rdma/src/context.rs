@@ -164,7 +164,7 @@ impl SessionContext {
         if !self.server.audit_log.is_enabled() {
             return Ok(());
         }
-        let (bucket, selector) = VersionSelector::split_bucket_field(&request.bucket);
+        let (bucket, version_selector) = VersionSelector::split_bucket_field(&request.bucket);
         let bucket = native::buckets::parse_bucket_field(bucket).unwrap_or(bucket);
         let key_suffix = if request.key.is_empty() {
             String::new()
@@ -176,7 +176,7 @@ impl SessionContext {
         // The client's address is not known here.
         let request_context = RequestContext::new(None, &self.request_id_for_logs(state.id));
         state.audit = AuditInfo {
-            method: match selector {
+            method: match version_selector {
                 VersionSelector::Open(_) => "OPEN",
                 _ => method_name(&request.operation),
             },
@@ -258,16 +258,20 @@ impl SessionContext {
     }
 
     /// Writes the audit record and metrics of a batch item, as for a single request.
-    pub(super) fn finish_item(&self, state: &RequestState, result: &Result<Response, Rejection>) {
+    pub(super) fn finish_item(
+        &self,
+        item_state: &RequestState,
+        result: &Result<Response, Rejection>,
+    ) {
         if self.server.audit_log.is_enabled() {
-            self.write_audit_record(state, result);
+            self.write_audit_record(item_state, result);
         }
-        if let Some(metrics) = &state.metrics {
-            let outcome = RequestOutcome::from_result(result, state.started_at);
-            let get_request_id = || self.request_id_for_logs(state.id);
+        if let Some(metrics) = &item_state.metrics {
+            let outcome = RequestOutcome::from_result(result, item_state.started_at);
+            let get_request_id = || self.request_id_for_logs(item_state.id);
             metrics.record_completion(
                 &self.server.request_counters,
-                state.started_at,
+                item_state.started_at,
                 &outcome,
                 get_request_id,
             );

@@ -69,7 +69,7 @@ pub(super) struct ObjectCopy {
     blake3_table: OnceCell<Frozen>,
     is_evicted: AtomicBool,
     charged_bytes: u64,
-    registry: Arc<ObjectCopies>,
+    object_copies: Arc<ObjectCopies>,
 }
 
 /// One handle's access to a copy.
@@ -166,7 +166,7 @@ impl ObjectCopies {
             blake3_table: OnceCell::new(),
             is_evicted: AtomicBool::new(false),
             charged_bytes,
-            registry: self.clone(),
+            object_copies: self.clone(),
         });
         copies_by_key.insert(copy_key.clone(), Arc::downgrade(&copy));
         Some(copy)
@@ -202,14 +202,14 @@ impl ObjectCopies {
                 .map(|copy| weighted_bytes(copy.charged_bytes))
                 .sum()
         };
-        let requester_weighted_bytes = copies_by_user
+        let requesting_user_weighted_bytes = copies_by_user
             .get(requesting_user)
             .map_or(0, |copies| total_weighted_bytes(copies));
         let copy_to_evict = copies_by_user
             .values()
             .filter(|copies| {
                 total_weighted_bytes(copies)
-                    > requester_weighted_bytes + weighted_bytes(needed_bytes)
+                    > requesting_user_weighted_bytes + weighted_bytes(needed_bytes)
             })
             .max_by_key(|copies| total_weighted_bytes(copies))
             .and_then(|copies| copies.iter().max_by_key(|copy| copy.charged_bytes));
@@ -272,8 +272,8 @@ impl ObjectCopy {
         let buffer = spawn_blocking(append_crc_table)
             .await
             .map_err(one_sided_unavailable_error)?;
-        increment(&self.registry.counters.loaded_copies);
-        Ok(buffer.freeze(&self.registry.pool))
+        increment(&self.object_copies.counters.loaded_copies);
+        Ok(buffer.freeze(&self.object_copies.pool))
     }
 
     /// Returns the table of block checksums. `export` must be the result of [`ObjectCopy::load`].
@@ -298,7 +298,7 @@ impl ObjectCopy {
             let table = spawn_blocking(compute_table)
                 .await
                 .map_err(one_sided_unavailable_error)?;
-            Ok(self.registry.pool.adopt_bytes(table).freeze())
+            Ok(self.object_copies.pool.adopt_bytes(table).freeze())
         };
         self.blake3_table.get_or_try_init(init_table).await.cloned()
     }
@@ -306,7 +306,7 @@ impl ObjectCopy {
 
 impl Drop for ObjectCopy {
     fn drop(&mut self) {
-        let used_bytes = &self.registry.counters.open_loaded_bytes;
+        let used_bytes = &self.object_copies.counters.open_loaded_bytes;
         used_bytes.fetch_sub(self.charged_bytes, Relaxed);
     }
 }
@@ -318,12 +318,12 @@ impl Drop for CopyLease {
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
             let (grants, copy) = (std::mem::take(&mut self.grants), self.copy.clone());
-            let registry = copy.registry.clone();
-            registry.pending_revocation_count.fetch_add(1, Relaxed);
+            let object_copies = copy.object_copies.clone();
+            object_copies.pending_revocation_count.fetch_add(1, Relaxed);
             runtime.spawn(async move {
                 sleep(GRANT_GRACE_PERIOD.scaled()).await;
                 drop((grants, copy));
-                registry.pending_revocation_count.fetch_sub(1, Relaxed);
+                object_copies.pending_revocation_count.fetch_sub(1, Relaxed);
             });
         }
     }

@@ -15,14 +15,14 @@ pub(super) enum Digester {
 }
 
 impl Digester {
-    pub(super) fn for_read(object: &OpenObject, uses_crc64: bool) -> Self {
-        if !uses_crc64 {
+    pub(super) fn for_read(object: &OpenObject, accepts_crc64: bool) -> Self {
+        if !accepts_crc64 {
             return Self::Blake3(Box::default());
         }
-        let is_whole_plaintext =
+        let is_whole_unencrypted_object =
             object.range == (0, object.manifest.size) && object.attributes.encryption.is_none();
         stored_crc64(&object.manifest.checksums)
-            .filter(|_| is_whole_plaintext)
+            .filter(|_| is_whole_unencrypted_object)
             .map_or(Self::Crc64(0), Self::StoredCrc64)
     }
 

@@ -8,7 +8,7 @@ use tenfour_encryption::DataKey;
 use tenfour_kms::{CustomerKey, EncryptionRequest};
 use tenfour_ops::condition_keys;
 use tenfour_ops::encryption::request_headers::{
-    self, ALGORITHM_AES256, SSE_C_HEADERS, conflicting_modes_error, is_encryption_header,
+    self, ALGORITHM_AES256, SSE_C_HEADERS, conflicting_methods_error, is_encryption_header,
 };
 use tenfour_ops::rejection::Rejection;
 use tenfour_ops::requester::AccessRequest;
@@ -20,9 +20,11 @@ impl SessionContext {
     pub(super) fn validate_customer_key(
         &self,
         request: &Request,
-        key: Option<native::CustomerKey>,
+        customer_key: Option<native::CustomerKey>,
     ) -> Result<Option<CustomerKey>, Rejection> {
-        let Some(key) = key else { return Ok(None) };
+        let Some(customer_key) = customer_key else {
+            return Ok(None);
+        };
         if !self.sender.connection.is_encrypted() {
             let message = "A request with a customer-provided key (SSE-C) must be made over an encrypted \
                  connection.";
@@ -34,7 +36,7 @@ impl SessionContext {
                 "This operation does not accept a customer-provided key (SSE-C).",
             ));
         }
-        Ok(Some(CustomerKey(DataKey::new(key.0))))
+        Ok(Some(CustomerKey(DataKey::new(customer_key.0))))
     }
 }
 
@@ -71,7 +73,7 @@ pub(super) fn take_requested_encryption(
     let encryption_request = request_headers::parse_for_write(|name| headers.get(name), false)?;
     headers.0.retain(|(name, _)| !is_encryption_header(name));
     match (encryption_request, customer_key) {
-        (Some(_), Some(_)) => Err(conflicting_modes_error()),
+        (Some(_), Some(_)) => Err(conflicting_methods_error()),
         (encryption_request, customer_key) => Ok(customer_key
             .map(EncryptionRequest::SseC)
             .or(encryption_request)),

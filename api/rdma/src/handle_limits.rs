@@ -110,7 +110,8 @@ impl HandleUsageTracker {
             .iter()
             .map(to_user_handles)
             .collect();
-        top_users.sort_by_key(|user| Reverse((user.handles, user.pinned_bytes)));
+        top_users
+            .sort_by_key(|user_handles| Reverse((user_handles.handles, user_handles.pinned_bytes)));
         top_users.truncate(REPORTED_USERS_MAX);
         HandleUsage {
             handles: self.counters.open_handles.load(Relaxed),

@@ -40,12 +40,12 @@ impl SessionContext {
     pub(super) async fn authorize_handle(
         &self,
         handle_id: u64,
-        bucket: &BucketName,
+        bucket_name: &BucketName,
         key: &str,
     ) -> Result<Arc<PinnedVersion>, Rejection> {
         let (backend, version) = (
             &*self.server.backend,
-            self.handles.get(handle_id, bucket, key)?,
+            self.handles.get(handle_id, bucket_name, key)?,
         );
         let oldest_acceptable_lookup_time = Instant::now().checked_sub(REVIEW_INTERVAL);
         if oldest_acceptable_lookup_time.is_none_or(|fresh_since| {
@@ -122,7 +122,7 @@ impl SessionContext {
             self.handles.wait_until_not_empty().await;
             // Use the time before the sleep as the freshness cutoff. `review_loaded_handles`
             // refreshes the loaded handles during the sleep, so they need no second lookup here.
-            let paused_at = Instant::now();
+            let sleep_started_at = Instant::now();
             sleep(REVIEW_INTERVAL).await;
             // A round (one pass over the table) covers only the handles that were open at its
             // start. Otherwise a client that keeps opening objects could prevent its older handles
@@ -134,7 +134,8 @@ impl SessionContext {
             let page_end_id = page.get(HANDLES_PER_PAGE - 1).map(|(id, _)| *id);
             cursor_id = page_end_id.filter(|id| *id < round_end_id).unwrap_or(0);
             let config = self.server.backend.config();
-            self.refresh_attributes(&page, &config, paused_at).await;
+            self.refresh_attributes(&page, &config, sleep_started_at)
+                .await;
             self.revoke_denied_handles(&page).await;
         }
     }
@@ -178,13 +179,13 @@ impl SessionContext {
 
     /// Tells the client to stop one-sided reads through these handles. Runs in the background, so
     /// that a client that stops receiving cannot delay revocations.
-    fn notify_withdrawn(self: &Arc<Self>, ids: Vec<u64>) {
-        if ids.is_empty() {
+    fn notify_withdrawn(self: &Arc<Self>, handle_ids: Vec<u64>) {
+        if handle_ids.is_empty() {
             return;
         }
         let session = self.clone();
         tokio::spawn(async move {
-            for chunk in ids.chunks(WITHDRAWALS_PER_MESSAGE_MAX) {
+            for chunk in handle_ids.chunks(WITHDRAWALS_PER_MESSAGE_MAX) {
                 let ids_in_message = chunk.to_vec();
                 if let Err(error) = session
                     .sender

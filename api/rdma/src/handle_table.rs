@@ -49,19 +49,19 @@ impl HandleTable {
         id
     }
 
-    /// Returns the handle's object version. Fails unless `bucket` and `key` name that object. The
+    /// Returns the handle's object version. Fails unless `bucket_name` and `key` name that object. The
     /// check ensures that the request's audit record names the right object.
     pub(super) fn get(
         &self,
         id: u64,
-        bucket: &BucketName,
+        bucket_name: &BucketName,
         key: &str,
     ) -> Result<Arc<PinnedVersion>, Rejection> {
         let state = self.state.lock();
         let version = state.handles.get(&id).map(|(version, _)| version);
         version
             .filter(|version| {
-                version.access_request().bucket() == bucket && version.key.as_str() == key
+                version.access_request().bucket() == bucket_name && version.key.as_str() == key
             })
             .cloned()
             .ok_or_else(no_such_handle_error)

@@ -62,10 +62,10 @@ impl SessionContext {
         &self,
         access: &AccessRequest,
         (key, version_id): (&str, Option<&str>),
-        read: Read,
+        wire_read: Read,
         state: &mut RequestState,
     ) -> Result<Response, Rejection> {
-        if read.range != Range::All {
+        if wire_read.range != Range::All {
             let message = "A request to open an object handle cannot specify a range: a handle covers the whole object.";
             return Err(Rejection::new("InvalidArgument", message));
         }
@@ -76,7 +76,7 @@ impl SessionContext {
             access_request_for_operation(access, "GetObject", Some(key), selector, &headers);
         let access = &with_customer_key_conditions(access, state.customer_key.as_ref());
         let key = object_key(key)?;
-        let read_request = build_read_request(read, selector, state.customer_key.take())?;
+        let read_request = build_read_request(wire_read, selector, state.customer_key.take())?;
         let mut outcome = read_request.get(backend, access, &key).await?;
         // Only a version that this cluster stores can be pinned. If the bucket is being imported
         // from another S3 store and this object has not been copied yet, copy it first.
@@ -178,7 +178,7 @@ impl SessionContext {
             .get_or_reserve(version.access_request().fair_queue_name(), version)
             .await?;
         let exported_memory = copy.load(&*self.server.backend, version).await?;
-        let mut lease = CopyLease {
+        let mut copy_lease = CopyLease {
             copy: copy.clone(),
             grants: Vec::new(),
         };
@@ -197,7 +197,7 @@ impl SessionContext {
         };
         let copy_access = if connection.provider() == Provider::Shm {
             authorize().await?;
-            self.handles.attach_lease(handle_id, lease)?;
+            self.handles.attach_lease(handle_id, copy_lease)?;
             LoadedObjectAccess::Mapped {
                 token: connection
                     .send_export(exported_memory)
@@ -211,15 +211,19 @@ impl SessionContext {
             authorize().await?;
             let size = version.manifest.size as usize;
             let granted_access = LoadedObjectAccess::Granted {
-                data: self.grant_read_access(exported_memory.data(), size, &mut lease.grants)?,
+                data: self.grant_read_access(
+                    exported_memory.data(),
+                    size,
+                    &mut copy_lease.grants,
+                )?,
                 table_grants: self.grant_read_access(
                     &checksum_table,
                     checksum_table.len(),
-                    &mut lease.grants,
+                    &mut copy_lease.grants,
                 )?,
                 table_digest: digester.finish(),
             };
-            self.handles.attach_lease(handle_id, lease)?;
+            self.handles.attach_lease(handle_id, copy_lease)?;
             granted_access
         };
         let checksum_seed = copy.checksum_seed;
@@ -238,14 +242,14 @@ impl SessionContext {
         len: usize,
         grants: &mut Vec<ReadGrant>,
     ) -> Result<Vec<Remote>, Rejection> {
-        let (connection, mut remotes) = (&self.sender.connection, Vec::new());
+        let (connection, mut remote_ranges) = (&self.sender.connection, Vec::new());
         for start in (0..len).step_by(BYTES_PER_READ_GRANT) {
             let range = start..len.min(start + BYTES_PER_READ_GRANT);
             let grant = connection.grant_read(source.clone(), range, GRANT_TTL_UNLIMITED);
             let grant = grant.map_err(one_sided_unavailable_error)?;
-            remotes.push(grant.remote());
+            remote_ranges.push(grant.remote());
             grants.push(grant);
         }
-        Ok(remotes)
+        Ok(remote_ranges)
     }
 }

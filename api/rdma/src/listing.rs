@@ -237,10 +237,10 @@ fn to_wire_version_entry(entry: VersionListEntry) -> VersionEntry {
             attributes,
             ..
         }) => {
-            let (version_id, is_delete_marker) = (attributes.id.to_string(), attributes.is_marker);
+            let (version, is_delete_marker) = (attributes.id.to_string(), attributes.is_marker);
             VersionEntry::Version {
                 key,
-                version: version_id,
+                version,
                 is_latest,
                 is_marker: is_delete_marker,
                 size,

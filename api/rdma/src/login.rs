@@ -113,13 +113,13 @@ impl Authenticator {
             .verify_login(&login, greetings, transport_binding)
             .await
         {
-            Ok((client, secrets)) => {
+            Ok((client, login_secrets)) => {
                 send_login_response(
                     connection,
-                    &LoginResponse::Accepted(secrets.gateway_proof()),
+                    &LoginResponse::Accepted(login_secrets.gateway_proof()),
                 )
                 .await?;
-                Ok((client, secrets.session_keys()))
+                Ok((client, login_secrets.session_keys()))
             }
             Err(error) => {
                 send_login_response(connection, &LoginResponse::Rejected(error)).await?;
@@ -135,8 +135,10 @@ impl Authenticator {
         transport_binding: TransportBinding,
     ) -> Result<(AuthenticatedClient, LoginSecrets), native::Refusal> {
         let today_epoch_days = i64::try_from(now_ms() / MS_PER_DAY).unwrap_or(i64::MAX);
-        let is_date_within_skew = parse_date_to_epoch_days(&login.date)
-            .is_some_and(|day| (day - today_epoch_days).abs() <= DATE_SKEW_DAYS_MAX);
+        let is_date_within_skew =
+            parse_date_to_epoch_days(&login.date).is_some_and(|login_epoch_days| {
+                (login_epoch_days - today_epoch_days).abs() <= DATE_SKEW_DAYS_MAX
+            });
         let are_login_fields_valid =
             login.is_well_formed() && is_date_within_skew && login.region == self.region;
         let check_proof = |config: &Config| {

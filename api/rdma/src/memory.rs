@@ -192,8 +192,8 @@ impl ClientAllocator {
     ) -> Result<(Buffer, MemoryPermit), MemoryExhausted> {
         let allocation = async {
             let permit = match self.user_share_permits.clone() {
-                Some(user_share) => Some(
-                    user_share
+                Some(user_share_permits) => Some(
+                    user_share_permits
                         .acquire_many_owned(bytes_to_units(len))
                         .await
                         .map_err(|_| MemoryExhausted)?,
@@ -211,8 +211,8 @@ impl ClientAllocator {
     /// Leases a buffer only if it is available now and no other request is waiting.
     pub(super) fn try_lease(&self, len: usize) -> Option<(Buffer, MemoryPermit)> {
         let permit = match self.user_share_permits.clone() {
-            Some(user_share) => Some(
-                user_share
+            Some(user_share_permits) => Some(
+                user_share_permits
                     .try_acquire_many_owned(bytes_to_units(len))
                     .ok()?,
             ),

@@ -37,8 +37,8 @@ impl RequestMetricsRecorder {
         config: &Config,
     ) -> Self {
         let (bucket_name, _) = VersionSelector::split_bucket_field(&request.bucket);
-        let bucket_operation_target = native::buckets::parse_bucket_field(bucket_name);
-        let counted_bucket_name = bucket_operation_target.unwrap_or(bucket_name);
+        let bucket_request_name = native::buckets::parse_bucket_field(bucket_name);
+        let counted_bucket_name = bucket_request_name.unwrap_or(bucket_name);
         let bucket_exists =
             |name: &str| BucketName::new(name).is_ok_and(|name| config.buckets.contains_key(&name));
         let has_bucket_counters =
@@ -51,7 +51,7 @@ impl RequestMetricsRecorder {
         Self {
             operation: MetricsOperation::from_native(
                 &request.operation,
-                bucket_operation_target.is_some(),
+                bucket_request_name.is_some(),
             ),
             bucket: has_bucket_counters
                 .then(|| {

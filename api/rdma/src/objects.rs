@@ -31,9 +31,11 @@ pub(super) fn new_access_request(
     bucket_name: &str,
     expected_owner: Option<&str>,
 ) -> Result<AccessRequest, Rejection> {
-    let name = BucketName::new(bucket_name)
+    let bucket_name = BucketName::new(bucket_name)
         .map_err(|error| Rejection::new("InvalidBucketName", error.to_string()))?;
-    Ok(session.requester.access_request(name, expected_owner))
+    Ok(session
+        .requester
+        .access_request(bucket_name, expected_owner))
 }
 
 /// Adds the IAM actions and condition keys of the equivalent HTTP operation, so that a request is
@@ -53,12 +55,12 @@ pub(super) fn access_request_for_operation(
     let get_header = |name: &str| headers.get(name);
     let actions = actions::for_operation(operation_name, version_id.is_some()).unwrap_or_default();
     let actions = [actions, &actions::for_put_headers(get_header)].concat();
-    let mut conditions = condition_keys::from_version_id(version_id);
-    conditions.extend(condition_keys::from_headers(get_header));
-    conditions.extend(condition_keys::from_operation(operation_name));
+    let mut condition_key_values = condition_keys::from_version_id(version_id);
+    condition_key_values.extend(condition_keys::from_headers(get_header));
+    condition_key_values.extend(condition_keys::from_operation(operation_name));
     access
         .for_actions(&actions, key)
-        .with_condition_keys(conditions)
+        .with_condition_keys(condition_key_values)
 }
 
 pub(super) fn object_key(key: &str) -> Result<ObjectKey, Rejection> {
@@ -339,17 +341,17 @@ impl SessionContext {
             mut body,
         } = open_object;
         state.transports = transports;
-        let range_len = range.1 - range.0;
-        let buffer_capacity = destination.map_or(0, |destination| u64::from(destination.bytes));
-        if range_len > buffer_capacity {
+        let range_bytes = range.1 - range.0;
+        let capacity_bytes = destination.map_or(0, |destination| u64::from(destination.bytes));
+        if range_bytes > capacity_bytes {
             let message = format!(
-                "The requested range has {range_len} bytes, but the client's buffer holds only {buffer_capacity} bytes. Provide a \
+                "The requested range has {range_bytes} bytes, but the client's buffer holds only {capacity_bytes} bytes. Provide a \
                  larger buffer, or request a smaller range."
             );
             return Err(Rejection::new("InvalidRequest", message));
         }
         let (digest, final_write) = self
-            .send_body(&mut *body, (destination, range_len), digester, state)
+            .send_body(&mut *body, (destination, range_bytes), digester, state)
             .await?;
         let object_metadata = ObjectMetadata {
             manifest,
@@ -429,11 +431,11 @@ impl SessionContext {
         let BodySummary { etag, checksums } = summary;
         Ok(match version_selector {
             VersionSelector::ReportVersions => {
-                let version = version_id.map(|id| id.to_string());
+                let version_id_text = version_id.map(|id| id.to_string());
                 Response::VersionStored {
                     etag,
                     checksums,
-                    version,
+                    version: version_id_text,
                 }
             }
             _ => Response::Stored { etag, checksums },

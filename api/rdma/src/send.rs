@@ -55,7 +55,7 @@ impl SessionContext {
         while writer.remaining_bytes() > 0 {
             writer.push(&next_body_bytes(body).await?).await?;
         }
-        Ok(writer.finish())
+        Ok(writer.into_digest_and_write())
     }
 
     /// Sends the body with a direct read. Returns false, and leaves the body untouched, if the
@@ -76,7 +76,7 @@ impl SessionContext {
             return Ok(false);
         }
         let direct_read = DirectRead {
-            context: self,
+            session_context: self,
             session: direct_session,
             request_id: state.id,
             follow_ups: Mutex::new(follow_ups),
@@ -110,7 +110,7 @@ impl SessionContext {
 
 /// One request's direct read.
 struct DirectRead<'a> {
-    context: &'a SessionContext,
+    session_context: &'a SessionContext,
     session: &'a DirectSession,
     request_id: u32,
     /// Receives the client's grants. The lock is held from sending an `Assign` message until its
@@ -213,7 +213,7 @@ impl DirectRead<'_> {
         let mut follow_ups = self.follow_ups.lock().await;
         let request_id = self.request_id;
         self.send(&ToClient::Assign { request_id, chunks }).await?;
-        let idle_timeout = self.context.server.idle_timeout.scaled();
+        let idle_timeout = self.session_context.server.idle_timeout.scaled();
         let Ok(Some(FollowUp::DirectReadGrants(grants))) =
             timeout(idle_timeout, follow_ups.recv()).await
         else {
@@ -249,8 +249,12 @@ impl DirectRead<'_> {
             DigestKind::Crc64 => Digester::Crc64(0),
         };
         let chunk_bytes = u64::from(destination.bytes);
-        let mut writer =
-            ClientMemoryWriter::new(self.context, Some(destination), chunk_bytes, digester);
+        let mut writer = ClientMemoryWriter::new(
+            self.session_context,
+            Some(destination),
+            chunk_bytes,
+            digester,
+        );
         while writer.remaining_bytes() > 0 {
             if unsent_data.is_empty() {
                 *unsent_data = next_body_bytes(chunk_stream).await?;
@@ -259,13 +263,13 @@ impl DirectRead<'_> {
                 unsent_data.split_to(unsent_data.len().min(writer.remaining_bytes() as usize));
             writer.push(&data).await?;
         }
-        let (digest, final_write) = writer.finish();
+        let (digest, final_write) = writer.into_digest_and_write();
         if let Some((data, destination, _permit)) = final_write {
-            let write_future = self
-                .context
-                .sender
-                .connection
-                .write(data, destination, None);
+            let write_future =
+                self.session_context
+                    .sender
+                    .connection
+                    .write(data, destination, None);
             write_future.await.map_err(connection_lost_error)?;
         }
         Ok(digest)
@@ -285,7 +289,7 @@ impl DirectRead<'_> {
     }
 
     async fn send(&self, message: &ToClient) -> Result<(), Rejection> {
-        let send_result = self.context.sender.send(message).await;
+        let send_result = self.session_context.sender.send(message).await;
         send_result.map_err(connection_lost_error)
     }
 }

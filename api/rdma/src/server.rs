@@ -30,7 +30,7 @@ use tokio::task::JoinSet;
 #[derive(Debug, Error)]
 pub enum RdmaServerError {
     #[error("invalid configuration of S3 over RDMA: {0}")]
-    Config(&'static str),
+    InvalidConfig(&'static str),
     #[error("failed to register memory for S3 over RDMA: {0}")]
     Memory(#[from] OpenError),
     #[error("failed to start the listener for S3 over RDMA: {0}")]
@@ -81,13 +81,13 @@ impl RdmaServer {
         config: RdmaConfig,
     ) -> Result<Self, RdmaServerError> {
         if config.memory_bytes < CLIENT_MEMORY_BYTES_MIN {
-            return Err(RdmaServerError::Config(
+            return Err(RdmaServerError::InvalidConfig(
                 "the memory for clients must be at least 16 MiB",
             ));
         }
         if !(2 << 20..=config.memory_bytes / 2).contains(&config.shm_client_pool_bytes) {
             let message = "the memory per shared-memory (shm) client must be at least 2 MiB and at most half of the memory for all clients";
-            return Err(RdmaServerError::Config(message));
+            return Err(RdmaServerError::InvalidConfig(message));
         }
         let memory_manager = Arc::new(ClientMemoryManager::open(&config)?);
         let listeners = memory_manager
@@ -271,12 +271,12 @@ impl PendingClient {
             tracing::debug!("rejected an RDMA client with an unsupported protocol or version");
             return incoming.reject().await;
         };
-        let server_greeting = Greeting::new(rand::random())
+        let gateway_greeting = Greeting::new(rand::random())
             .with_encryption(self.encryption != WireEncryption::Never)
             .with_crc64(self.accepts_crc64);
         let accept_future = incoming.accept_in_domain(
             &self.client_memory.domain,
-            server_greeting.encode().to_vec(),
+            gateway_greeting.encode().to_vec(),
         );
         let connection = match self
             .unauthenticated_peer
@@ -297,7 +297,7 @@ impl PendingClient {
         let is_authenticated = AtomicBool::new(false);
         let authenticate_future = self.authenticate_and_start_session(
             &connection,
-            (&client_greeting, &server_greeting),
+            (&client_greeting, &gateway_greeting),
             &is_authenticated,
         );
         let session = tokio::select! {

@@ -107,7 +107,7 @@ impl ClientSession {
         connection: Connection,
         client: AuthenticatedClient,
         session_keys: SessionKeys,
-        memory: &ClientMemory,
+        client_memory: &ClientMemory,
         accepts_crc64: bool,
         supports_direct_reads: bool,
     ) -> Option<Self> {
@@ -121,7 +121,7 @@ impl ClientSession {
         let has_private_pool = connection.provider() == Provider::Shm;
         let user_share_permits =
             (!has_private_pool).then(|| user_connection.memory_permits.clone());
-        let allocator = ClientAllocator::new(memory.pool().clone(), user_share_permits);
+        let allocator = ClientAllocator::new(client_memory.pool().clone(), user_share_permits);
         let (request_slots, granted_slots) =
             RequestSlots::create_and_grant(connection.clone(), &allocator);
         let welcome = Welcome {
@@ -216,7 +216,7 @@ impl ClientSession {
         let connection = self.context.sender.connection.clone();
         let mut session_lifetime_timer =
             std::pin::pin!(sleep(Duration::from_millis(SESSION_LIFETIME_MS_MAX)));
-        let mut shutdown_deadline = std::pin::pin!(sleep(Duration::MAX));
+        let mut shutdown_timer = std::pin::pin!(sleep(Duration::MAX));
         let mut credential_expiry_timer =
             std::pin::pin!(sleep(self.client.time_to_expiry().unwrap_or(Duration::MAX)));
         loop {
@@ -240,10 +240,10 @@ impl ClientSession {
                 () = &mut credential_expiry_timer => Err(SessionEndReason::TerminatedByGateway(expired_token_error())),
                 () = wait_for_stop(&mut stop_receiver), if !self.is_stopping => {
                     self.is_stopping = true;
-                    shutdown_deadline.as_mut().reset(tokio::time::Instant::now() + self.context.server.shutdown_timeout.scaled());
+                    shutdown_timer.as_mut().reset(tokio::time::Instant::now() + self.context.server.shutdown_timeout.scaled());
                     Ok(())
                 }
-                () = &mut shutdown_deadline, if self.is_stopping => Err(SessionEndReason::TerminatedByGateway(shutting_down_error())),
+                () = &mut shutdown_timer, if self.is_stopping => Err(SessionEndReason::TerminatedByGateway(shutting_down_error())),
             };
             if let Err(end_reason) = result {
                 return end_reason;

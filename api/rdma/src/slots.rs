@@ -33,7 +33,7 @@ impl RequestSlots {
             grants: Mutex::default(),
         };
         let mut granted_slots = Vec::new();
-        for index in 0..REQUEST_SLOTS_MAX {
+        for slot_index in 0..REQUEST_SLOTS_MAX {
             let Some(mut buffer) = allocator.try_lease_request_slot(REQUEST_SLOT_BYTES) else {
                 break;
             };
@@ -41,7 +41,7 @@ impl RequestSlots {
             // on only this client writes to the slot.
             buffer.fill(0);
             slots.grants.lock().push(None);
-            granted_slots.extend(slots.grant_slot(index as u16, buffer));
+            granted_slots.extend(slots.grant_slot(slot_index as u16, buffer));
         }
         (slots, granted_slots)
     }
@@ -58,16 +58,16 @@ impl RequestSlots {
     }
 
     /// Grants the client write access to a slot. Returns `None` if the connection is broken.
-    pub(super) fn grant_slot(&self, index: u16, buffer: Buffer) -> Option<RequestSlot> {
+    pub(super) fn grant_slot(&self, slot_index: u16, buffer: Buffer) -> Option<RequestSlot> {
         let grant = self
             .connection
             .grant_write(buffer, 0..REQUEST_SLOT_BYTES, GRANT_TTL)
             .ok()?;
         let slot = RequestSlot {
-            index,
+            index: slot_index,
             remote: grant.remote(),
         };
-        *self.grants.lock().get_mut(usize::from(index))? = Some(grant);
+        *self.grants.lock().get_mut(usize::from(slot_index))? = Some(grant);
         Some(slot)
     }
 }

@@ -120,12 +120,12 @@ impl SessionContext {
             upload::list_parts(&*self.server.backend, access_request, &key, upload_id, 0, 1)
                 .await?
                 .upload;
-        let requested_kind = content
+        let requested_checksum_kind = content
             .checksum
             .as_ref()
             .map(|checksum| checksum.kind)
             .or(content.checksum_kind);
-        let checksum_kind = upload::part_checksum_kind(&upload_view, requested_kind)?;
+        let checksum_kind = upload::part_checksum_kind(&upload_view, requested_checksum_kind)?;
         let write_encryption = WriteEncryption::for_part(
             &*self.server.backend,
             access_request,

@@ -161,7 +161,7 @@ impl<'a> ClientMemoryWriter<'a> {
 
     /// Returns the digest of all data, and the WRITE for the last chunk. That WRITE has not been
     /// posted yet. The caller must post it together with the response.
-    pub(crate) fn finish(mut self) -> ([u8; 32], FinalWrite) {
+    pub(crate) fn into_digest_and_write(mut self) -> ([u8; 32], FinalWrite) {
         let last_chunk = self.current_chunk.take();
         let destination = last_chunk
             .as_ref()

@@ -147,9 +147,9 @@ pub fn request(bytes: &[u8]) -> bool {
         return false;
     };
     let domain = || Some("s3.example".to_owned());
-    let rules_with_sigv2 = |sigv2| RequestRules {
+    let rules_with_sigv2 = |sigv2_mode| RequestRules {
         region: "us-east-1".into(),
-        sigv2,
+        sigv2: sigv2_mode,
         domain: domain(),
     };
     let [v2_disabled, v2_presigned_only, v2_enabled] = [SigV2::Off, SigV2::Presigned, SigV2::On]
@@ -225,7 +225,7 @@ fn assert_admission_invariants(parts: &Parts, admitted_request: &AdmittedRequest
             || parts.method == Method::POST && has_parameter("delete");
         assert!(
             matches!(parts.method, Method::GET | Method::HEAD)
-                || admitted_request.payload.is_some()
+                || admitted_request.payload_info.is_some()
                 || is_delete,
             "unsigned requests may only read, upload and delete"
         );
@@ -234,7 +234,7 @@ fn assert_admission_invariants(parts: &Parts, admitted_request: &AdmittedRequest
         admitted_request.signature,
         SignatureKind::HeaderV4(_) | SignatureKind::PresignedV4
     );
-    if let Some(payload) = &admitted_request.payload {
+    if let Some(payload) = &admitted_request.payload_info {
         assert!(
             payload.size <= PUT_BYTES_MAX
                 && parts.method == Method::PUT
@@ -273,7 +273,7 @@ fn assert_admission_invariants(parts: &Parts, admitted_request: &AdmittedRequest
 /// Runs the parsers that the server applies to the headers and URI of an admitted request, and
 /// checks their results.
 fn run_header_parsers(parts: &Parts) {
-    if let Ok(stored_headers) = headers::stored_headers(&parts.headers) {
+    if let Ok(stored_headers) = headers::extract_stored_headers(&parts.headers) {
         assert!(stored_headers.bytes() <= HEADERS_BYTES_MAX);
     }
     let _ = headers::reject_unsupported(&parts.headers);
@@ -283,10 +283,10 @@ fn run_header_parsers(parts: &Parts) {
     parts_copy.headers = parts.headers.clone();
     normalize::mark_for_normalization(&mut parts_copy, false);
     if let Some(uri) = normalize::normalize_uri(&parts.uri) {
-        let stripped_query = Query::parse(uri.query());
+        let normalized_query = Query::parse(uri.query());
         let signature_parameters = ["X-Amz-Signature", "Signature", "AWSAccessKeyId", "Expires"];
         assert!(
-            stripped_query.is_none_or(|query| !query.has_any(&signature_parameters)),
+            normalized_query.is_none_or(|query| !query.has_any(&signature_parameters)),
             "the normalized URI still has a signature parameter: {uri}"
         );
     }

@@ -42,7 +42,7 @@ impl CipherThroughput {
 
 /// Calls `process_stripe` repeatedly for `RUN_DURATION`, and returns bytes per second. Each call
 /// must process one full stripe.
-fn measure_rate(mut process_stripe: impl FnMut() -> Result<()>) -> Result<f64> {
+fn measure_bytes_per_second(mut process_stripe: impl FnMut() -> Result<()>) -> Result<f64> {
     let (start_time, mut total_bytes) = (Instant::now(), 0);
     while start_time.elapsed() < RUN_DURATION {
         process_stripe()?;
@@ -55,7 +55,7 @@ fn measure_rate(mut process_stripe: impl FnMut() -> Result<()>) -> Result<f64> {
 fn measure_encrypt() -> Result<f64> {
     let (key, plaintext) = (DataKey::random(), vec![7; PACKAGE_PLAINTEXT_BYTES]);
     let mut stripe = vec![1; STRIPE_DATA_BYTES_MAX];
-    measure_rate(|| {
+    measure_bytes_per_second(|| {
         let mut encryptor = key.extent_encryptor(STRIPE_ID, 0);
         let mut package_buffers = stripe.chunks_mut(PACKAGE_BYTES).peekable();
         while let Some(package_buffer) = package_buffers.next() {
@@ -82,7 +82,7 @@ fn measure_decrypt() -> Result<f64> {
         bytes: STRIPE_PLAINTEXT_BYTES as u32,
     };
     let mut plaintext = vec![0; PACKAGE_PLAINTEXT_BYTES];
-    measure_rate(|| {
+    measure_bytes_per_second(|| {
         let decryptor = key.extent_decryptor(&extent);
         for (package_number, package) in (0..).zip(stripe.chunks(PACKAGE_BYTES)) {
             decryptor

@@ -74,7 +74,7 @@ pub async fn run(arguments: EncryptionArguments) -> Result<()> {
             arguments.size
         );
     }
-    let plain_gateway = BenchGateway::resolve(&arguments.gateway)?;
+    let plain_gateway = BenchGateway::select(&arguments.gateway)?;
     if plain_gateway.server_processes.is_empty() {
         bail!(
             "no processes to measure: pass --data DIR for a cluster on this machine, or the \
@@ -98,8 +98,8 @@ pub async fn run(arguments: EncryptionArguments) -> Result<()> {
         };
         results_by_transport.push([Operation::Put, Operation::Get].map(empty_results));
         loads_by_transport.push([
-            BucketLoad::warm_up(&transport_pair.0, &arguments).await?,
-            BucketLoad::warm_up(&transport_pair.1, &arguments).await?,
+            BucketLoad::create_and_warm_up(&transport_pair.0, &arguments).await?,
+            BucketLoad::create_and_warm_up(&transport_pair.1, &arguments).await?,
         ]);
     }
     let (progress_bar, mut cipher_throughputs) =
@@ -217,7 +217,10 @@ async fn run_both_loads(
 impl BucketLoad {
     /// Creates the load and runs PUTs once without timing them. Those PUTs set up connections and
     /// memory, and store the objects that the GETs will read.
-    async fn warm_up(transport: &Transport, arguments: &EncryptionArguments) -> Result<Self> {
+    async fn create_and_warm_up(
+        transport: &Transport,
+        arguments: &EncryptionArguments,
+    ) -> Result<Self> {
         let objects = ObjectSet::new(
             format!("bench/encryption/{}", arguments.size),
             arguments.size,

@@ -98,7 +98,7 @@ impl BenchSession {
         } else {
             AffinityGuard::pin_current_thread()?
         };
-        let key_bytes: [u8; 32] = rand::random();
+        let auth_key_bytes: [u8; 32] = rand::random();
         let uses_legacy_records = config.encryption == Encryption::Legacy;
         tenfour_rdma::handshake::use_legacy_records(uses_legacy_records);
         let wire_encryption = match config.encryption {
@@ -108,7 +108,7 @@ impl BenchSession {
         let domain = open_domain(
             config.provider,
             config.poll_mode.spin_duration(),
-            ClusterKey::from_bytes(key_bytes),
+            ClusterKey::from_bytes(auth_key_bytes),
             wire_encryption,
         )?;
         let mut listener = domain
@@ -119,7 +119,7 @@ impl BenchSession {
             config.poll_mode,
             uses_legacy_records,
             affinity_guard.as_ref(),
-            &hex::encode(key_bytes),
+            &hex::encode(auth_key_bytes),
         )?;
         let accept_result = timeout(PEER_TIMEOUT.scaled(), listener.accept()).await;
         let connection = accept_result
@@ -127,8 +127,8 @@ impl BenchSession {
             .accept(Vec::new())
             .await?;
         let local_buffer = lease_region_buffer(&domain).await?;
-        let length = local_buffer.len();
-        let write_grant = connection.grant_write(local_buffer, 0..length, GRANT_TTL)?;
+        let buffer_len = local_buffer.len();
+        let write_grant = connection.grant_write(local_buffer, 0..buffer_len, GRANT_TTL)?;
         connection
             .send(encode_remote(write_grant.remote()).into())
             .await?;

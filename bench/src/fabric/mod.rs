@@ -141,9 +141,9 @@ pub async fn run(arguments: FabricBenchArguments) -> Result<()> {
             };
             // Run in a spawned task, because the runtime wakes a task faster than it wakes the
             // future passed to `block_on`.
-            let measurements = tokio::spawn(measure::measure_all(config)).await?;
+            let measure_result = tokio::spawn(measure::measure_all(config)).await?;
             let transport_name = transport_label(provider, encryption);
-            all_measurements.extend(measurements.with_context(|| {
+            all_measurements.extend(measure_result.with_context(|| {
                 format!(
                     "the benchmark failed for {transport_name} in {} mode",
                     poll_mode.name()
@@ -154,7 +154,7 @@ pub async fn run(arguments: FabricBenchArguments) -> Result<()> {
     }
     print_results(&all_measurements);
     if let Some(path) = &arguments.json {
-        let json_rows: Vec<_> = all_measurements.iter().map(to_json).collect();
+        let json_rows: Vec<_> = all_measurements.iter().map(measurement_to_json).collect();
         std::fs::write(
             path,
             serde_json::to_vec_pretty(&json!({ "rows": json_rows }))?,
@@ -206,7 +206,7 @@ fn variants_to_measure(provider: Provider, spin_us: u64) -> Vec<(Encryption, Pol
         Provider::Tcp => &[Encryption::None, Encryption::Tls, Encryption::Legacy],
         Provider::Shm | Provider::Verbs => &[Encryption::None],
     };
-    let modes = poll_modes(provider, spin_us);
+    let modes = poll_modes_to_measure(provider, spin_us);
     encryptions
         .iter()
         .flat_map(|encryption| modes.iter().map(|mode| (*encryption, *mode)))
@@ -216,7 +216,7 @@ fn variants_to_measure(provider: Provider, spin_us: u64) -> Vec<(Encryption, Pol
 /// Returns the polling modes to measure. Busy-polling is skipped for TCP, which always blocks in
 /// the kernel. It is also skipped on a single-core machine, because each busy-polling process needs
 /// its own core.
-fn poll_modes(provider: Provider, spin_us: u64) -> Vec<PollMode> {
+fn poll_modes_to_measure(provider: Provider, spin_us: u64) -> Vec<PollMode> {
     let core_count = std::thread::available_parallelism().map_or(1, usize::from);
     let busy_mode = PollMode::Busy(Duration::from_micros(spin_us));
     match provider {
@@ -293,7 +293,7 @@ fn print_results(measurements: &[Measurement]) {
     );
 }
 
-fn to_json(measurement: &Measurement) -> serde_json::Value {
+fn measurement_to_json(measurement: &Measurement) -> serde_json::Value {
     json!({
         "fabric": measurement.provider.to_string(),
         "encrypted": measurement.encryption != Encryption::None,

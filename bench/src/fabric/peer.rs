@@ -75,8 +75,8 @@ async fn connect_and_serve(arguments: PeerArguments) -> Result<()> {
     )?;
     let connection = domain.connect(&endpoint, ConnectOptions::default()).await?;
     let writable_buffer = lease_region_buffer(&domain).await?;
-    let length = writable_buffer.len();
-    let write_grant = connection.grant_write(writable_buffer, 0..length, GRANT_TTL)?;
+    let buffer_len = writable_buffer.len();
+    let write_grant = connection.grant_write(writable_buffer, 0..buffer_len, GRANT_TTL)?;
     let echo_payload_buffer = lease_region_buffer(&domain).await?.freeze();
     let read_grant = connection.grant_read(
         echo_payload_buffer.clone(),
@@ -138,10 +138,9 @@ impl Peer {
                     );
                 }
                 None => {
-                    let payload = self
-                        .echo_payload_buffer
-                        .slice(0..bytes as usize)
-                        .context("the length of the received WRITE exceeds the peer's echo buffer")?;
+                    let payload = self.echo_payload_buffer.slice(0..bytes as usize).context(
+                        "the length of the received WRITE exceeds the peer's echo buffer",
+                    )?;
                     drop(
                         self.connection
                             .post_write(payload, self.measuring_process_region, Some(value))

@@ -34,11 +34,11 @@ pub(super) fn batch_buffer_bytes(arguments: &RdmaArguments) -> usize {
 pub(super) async fn measure_batches(
     bench: &BenchContext<'_>,
     operations: &[Operation],
-    size: ByteSize,
+    object_size: ByteSize,
     objects: &ObjectSet,
 ) -> Result<Vec<ResultRow>> {
     let (batch_size, mut rows) = (usize::from(bench.arguments.batch), Vec::new());
-    if batch_size == 0 || size > BATCHED_OBJECT_SIZE_MAX {
+    if batch_size == 0 || object_size > BATCHED_OBJECT_SIZE_MAX {
         return Ok(rows);
     }
     // Skip the first transport, HTTP, which does not support batches.
@@ -50,15 +50,16 @@ pub(super) async fn measure_batches(
         let objects = match operation {
             Operation::Get => objects.in_batches(batch_size),
             Operation::Put => {
-                ObjectSet::new(format!("bench/rdma/{size}-batched"), size).in_batches(batch_size)
+                ObjectSet::new(format!("bench/rdma/{object_size}-batched"), object_size)
+                    .in_batches(batch_size)
             }
         };
         rows.extend(
             native_bench
-                .measure_each_transport(operation, size, BATCHES_IN_FLIGHT, &objects)
+                .measure_each_transport(operation, object_size, BATCHES_IN_FLIGHT, &objects)
                 .await?,
         );
-        eprintln!("{} {size} in batches: done", operation.name());
+        eprintln!("{} {object_size} in batches: done", operation.name());
     }
     Ok(rows)
 }
@@ -97,22 +98,22 @@ pub(super) fn compare_with_single_requests(
         let matching_single_rows = single_rows.iter().filter(|single_row| {
             (
                 single_row.operation,
-                single_row.size,
+                single_row.object_size,
                 &single_row.transport_name,
-            ) == (row.operation, row.size, &row.transport_name)
+            ) == (row.operation, row.object_size, &row.transport_name)
         });
         let single_row = matching_single_rows.max_by_key(|single_row| single_row.concurrency)?;
-        let has_goal = row.operation == Operation::Get
+        let has_goal_settings = row.operation == Operation::Get
             && (batch_size, single_row.concurrency) == GOAL_BATCH_SIZE_AND_CONCURRENCY;
         let goal = CPU_RATIO_GOALS
             .iter()
-            .find(|(bytes, _)| has_goal && *bytes == row.size.0);
+            .find(|(bytes, _)| has_goal_settings && *bytes == row.object_size.0);
         let roles = row.measurement.server_cpu_by_role.keys();
         let (batched_cpu_us, single_cpu_us) =
             (per_object(server_cpu_us(row)), server_cpu_us(single_row));
         Some(BatchComparison {
             operation: row.operation.name(),
-            object_bytes: row.size.0,
+            object_bytes: row.object_size.0,
             over: row.transport_name.clone(),
             batch: batch_size,
             failures: row.measurement.failure_count,

@@ -92,7 +92,7 @@ impl RdmaArguments {
 struct ResultRow {
     transport_name: String,
     operation: Operation,
-    size: ByteSize,
+    object_size: ByteSize,
     concurrency: usize,
     measurement: LoadMeasurement,
     /// Increase of the gateways' counters during the measurement.
@@ -116,7 +116,7 @@ pub async fn run(arguments: RdmaArguments) -> Result<()> {
             SLICE_DURATION_MIN.as_millis()
         );
     }
-    let gateway = BenchGateway::resolve(&arguments.gateway)?;
+    let gateway = BenchGateway::select(&arguments.gateway)?;
     gateway.require_rdma()?;
     if let Some(object_size) = arguments.open {
         let range_read_config = open::RangeReadConfig {
@@ -166,7 +166,7 @@ pub async fn run(arguments: RdmaArguments) -> Result<()> {
             }
         }
     }
-    report::print(&rows, &gateway.server_processes);
+    report::print_tables(&rows, &gateway.server_processes);
     let comparisons = batches::compare_with_single_requests(&batch_rows, &rows, arguments.batch);
     batches::print_comparisons(&comparisons);
     if let Some(path) = &arguments.json {
@@ -204,7 +204,7 @@ async fn connect_transports(
         .as_usize()
         .max(batches::batch_buffer_bytes(arguments).div_ceil(max_concurrency));
     for endpoint in &gateway.rdma_endpoints {
-        let initial_transport_count = transports.len();
+        let transport_count_before_endpoint = transports.len();
         // Over TCP, try both plaintext and encrypted connections. It is enough if one succeeds,
         // because older gateways cannot encrypt, and some gateways reject plaintext.
         let encryption_modes = match endpoint.provider() {
@@ -226,7 +226,7 @@ async fn connect_transports(
                 Err(error)
                     if arguments.gateway.fabric.is_empty()
                         || remaining_mode_count > 0
-                        || transports.len() > initial_transport_count =>
+                        || transports.len() > transport_count_before_endpoint =>
                 {
                     eprintln!("skipping {endpoint} with encryption {encryption}: {error:#}");
                 }
@@ -271,7 +271,7 @@ impl BenchContext<'_> {
     async fn measure_each_transport(
         &self,
         operation: Operation,
-        size: ByteSize,
+        object_size: ByteSize,
         concurrency: usize,
         objects: &ObjectSet,
     ) -> Result<Vec<ResultRow>> {
@@ -297,7 +297,7 @@ impl BenchContext<'_> {
             rows.push(ResultRow {
                 transport_name,
                 operation,
-                size,
+                object_size,
                 concurrency,
                 measurement,
                 counter_increases,
@@ -353,8 +353,8 @@ impl ResultRow {
 
     /// Whether `other` measures the same workload, possibly over another transport.
     fn is_same_workload(&self, other: &Self) -> bool {
-        (self.operation, self.size, self.concurrency)
-            == (other.operation, other.size, other.concurrency)
+        (self.operation, self.object_size, self.concurrency)
+            == (other.operation, other.object_size, other.concurrency)
     }
 
     /// Converts a total in seconds to microseconds per operation.
@@ -386,7 +386,8 @@ impl ResultRow {
             .filter(|_| self.operation == Operation::Get)?;
         Some(
             hit_bytes as f64 * 100.0
-                / (self.measurement.successful_operation_count() * self.size.0).max(1) as f64,
+                / (self.measurement.successful_operation_count() * self.object_size.0).max(1)
+                    as f64,
         )
     }
 

@@ -48,23 +48,23 @@ enum RangeReader {
 }
 
 impl RangeReader {
-    async fn read(&mut self, offset: u64, length: usize) -> Result<&[u8]> {
+    async fn read(&mut self, offset: u64, range_bytes: usize) -> Result<&[u8]> {
         match self {
             Self::Memcpy(source, buffer) => {
-                buffer.resize(length, 0);
-                buffer.copy_from_slice(&source[offset as usize..][..length]);
+                buffer.resize(range_bytes, 0);
+                buffer.copy_from_slice(&source[offset as usize..][..range_bytes]);
                 Ok(buffer)
             }
             Self::Http(worker) => {
-                Box::pin(worker.read(OBJECT_KEY, Some(offset), length as u64)).await
+                Box::pin(worker.read(OBJECT_KEY, Some(offset), range_bytes as u64)).await
             }
             Self::HandleCopy(handle, buffer) => {
-                buffer.resize(length, 0);
+                buffer.resize(range_bytes, 0);
                 handle.read_at(offset, buffer).await?;
                 Ok(buffer)
             }
             Self::HandleView(handle, view) => {
-                *view = handle.view(offset..offset + length as u64).await?;
+                *view = handle.view(offset..offset + range_bytes as u64).await?;
                 Ok(view)
             }
         }
@@ -97,11 +97,11 @@ struct MethodTotals {
     latency_ns: Histogram<u64>,
 }
 
-pub(super) async fn run(arguments: &RangeReadConfig<'_>, gateway: &BenchGateway) -> Result<()> {
-    let object_size = arguments.object_size;
+pub(super) async fn run(config: &RangeReadConfig<'_>, gateway: &BenchGateway) -> Result<()> {
+    let object_size = config.object_size;
     let is_valid_size = |size: &ByteSize| (1..=object_size.0).contains(&size.0);
     ensure!(
-        object_size <= ByteSize::from_mib(4096) && arguments.range_sizes.iter().all(is_valid_size),
+        object_size <= ByteSize::from_mib(4096) && config.range_sizes.iter().all(is_valid_size),
         "invalid --open {object_size} or --sizes: --open must be at most 4GiB, and each of \
          --sizes between 1B and the --open size"
     );
@@ -114,7 +114,7 @@ pub(super) async fn run(arguments: &RangeReadConfig<'_>, gateway: &BenchGateway)
     for _ in 0..2 {
         bucket_client.get_compare(OBJECT_KEY, &content).await?;
     }
-    let concurrency = arguments.concurrency;
+    let concurrency = config.concurrency;
     let http_workers = Transport::http(bucket_client.clone()).create_workers(concurrency);
     let to_reader = |worker| RangeReader::Http(Box::new(worker));
     let mut methods = vec![
@@ -131,15 +131,15 @@ pub(super) async fn run(arguments: &RangeReadConfig<'_>, gateway: &BenchGateway)
     ];
     methods.extend(create_handle_read_methods(gateway, concurrency).await?);
 
-    let round_duration = Duration::from_secs(arguments.seconds) / arguments.round_count;
+    let round_duration = Duration::from_secs(config.seconds) / config.round_count;
     let initial_cpu_seconds = gateway_cpu_seconds(gateway)?;
-    let idle_duration = Duration::from_secs(arguments.seconds);
+    let idle_duration = Duration::from_secs(config.seconds);
     tokio::time::sleep(idle_duration).await;
     let idle_cpu_percent = (initial_cpu_seconds.zip(gateway_cpu_seconds(gateway)?))
         .map(|(start, end)| (end - start) * 100.0 / idle_duration.as_secs_f64());
     let mut rows = Vec::new();
-    for size in arguments.range_sizes {
-        let round_count_and_duration = (arguments.round_count, round_duration);
+    for size in config.range_sizes {
+        let round_count_and_duration = (config.round_count, round_duration);
         rows.extend(
             measure_read_methods(
                 gateway,
@@ -154,7 +154,7 @@ pub(super) async fn run(arguments: &RangeReadConfig<'_>, gateway: &BenchGateway)
     drop(methods);
     bucket_client.delete(OBJECT_KEY).await?;
     print(&rows, object_size, idle_cpu_percent);
-    if let Some(path) = arguments.json_path {
+    if let Some(path) = config.json_path {
         let json_report =
             serde_json::json!({ "idle_gateway_cpu_percent": idle_cpu_percent, "rows": rows });
         std::fs::write(path, serde_json::to_vec_pretty(&json_report)?)
@@ -232,17 +232,17 @@ fn gateway_cpu_seconds(gateway: &BenchGateway) -> Result<Option<f64>> {
 async fn measure_read_methods(
     gateway: &BenchGateway,
     methods: &mut [ReadMethod],
-    (content, length): (Pattern, usize),
+    (content, range_bytes): (Pattern, usize),
     (round_count, round_duration): (u32, Duration),
 ) -> Result<Vec<ReadMethodResult>> {
-    let max_offset = content.len() - length as u64;
+    let max_offset = content.len() - range_bytes as u64;
     let mut method_totals = Vec::new();
     for ReadMethod { name, readers, .. } in &mut *methods {
         for _ in 0..VERIFIED_READS_PER_METHOD {
             let offset = rand::random_range(0..=max_offset);
-            let data = readers[0].read(offset, length).await?;
+            let data = readers[0].read(offset, range_bytes).await?;
             ensure!(
-                data.len() == length && content.matches(offset, data),
+                data.len() == range_bytes && content.matches(offset, data),
                 "{name}: the data at offset {offset} does not match the data stored"
             );
         }
@@ -266,7 +266,7 @@ async fn measure_read_methods(
                     .zip(&mut method.readers)
                     .map(|(seed, reader)| {
                         let random_range_parameters =
-                            (StdRng::seed_from_u64(seed), max_offset, length);
+                            (StdRng::seed_from_u64(seed), max_offset, range_bytes);
                         read_until(
                             reader,
                             random_range_parameters,
@@ -287,7 +287,7 @@ async fn measure_read_methods(
     }
     let to_row = |(method, totals): (&ReadMethod, MethodTotals)| ReadMethodResult {
         method: method.name.clone(),
-        range_bytes: length as u64,
+        range_bytes: range_bytes as u64,
         in_flight: method.readers.len(),
         reads_per_second: totals.read_count as f64 / totals.elapsed_seconds,
         p50_us: totals.latency_ns.value_at_quantile(0.5) as f64 / 1e3,
@@ -303,7 +303,7 @@ async fn measure_read_methods(
 /// latencies of the timed reads.
 async fn read_until(
     reader: &mut RangeReader,
-    (mut rng, max_offset, length): (StdRng, u64, usize),
+    (mut rng, max_offset, range_bytes): (StdRng, u64, usize),
     reads_per_sample: u64,
     deadline: Instant,
 ) -> Result<Histogram<u64>> {
@@ -312,12 +312,12 @@ async fn read_until(
         for _ in 1..reads_per_sample {
             black_box(
                 reader
-                    .read(rng.random_range(0..=max_offset), length)
+                    .read(rng.random_range(0..=max_offset), range_bytes)
                     .await?,
             );
         }
         let (offset, started_at) = (rng.random_range(0..=max_offset), Instant::now());
-        black_box(reader.read(offset, length).await?);
+        black_box(reader.read(offset, range_bytes).await?);
         let latency = started_at.elapsed();
         latency_ns.record(latency.as_nanos() as u64)?;
         if started_at + latency >= deadline {

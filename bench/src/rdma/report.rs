@@ -11,7 +11,7 @@ use tenfour_types::limits::STRIPE_DATA_BYTES_MAX;
 /// Columns that identify a row.
 const LABEL_COLUMNS: [&str; 4] = ["operation", "size", "in flight", "transport"];
 
-pub(super) fn print(rows: &[ResultRow], processes: &MeasuredProcesses) {
+pub(super) fn print_tables(rows: &[ResultRow], processes: &MeasuredProcesses) {
     print_measurements(rows, processes);
     print_ratios_to_http(rows, processes);
     print_latency_breakdown(rows);
@@ -20,7 +20,7 @@ pub(super) fn print(rows: &[ResultRow], processes: &MeasuredProcesses) {
 fn label_cells(row: &ResultRow) -> Vec<String> {
     vec![
         row.operation.name().to_owned(),
-        row.size.to_string(),
+        row.object_size.to_string(),
         row.concurrency.to_string(),
         row.transport_name.clone(),
     ]
@@ -50,7 +50,7 @@ fn print_measurements(rows: &[ResultRow], processes: &MeasuredProcesses) {
             format!("{:.0}", measurement.operations_per_second()),
             format!(
                 "{:.1}",
-                measurement.operations_per_second() * row.size.0 as f64 / 1e6
+                measurement.operations_per_second() * row.object_size.0 as f64 / 1e6
             ),
             format!("{:.0}", measurement.quantile_us(0.5)),
             format!("{:.0}", measurement.quantile_us(0.99)),
@@ -138,13 +138,13 @@ struct LatencyBreakdown {
     /// GET, because the gateway does not time the copying of GET data.
     copy_us: Option<f64>,
     /// The part of `mean_us` that the other fields do not account for.
-    other_us: f64,
+    rest_us: f64,
 }
 
 impl LatencyBreakdown {
     fn from_row(row: &ResultRow) -> Option<Self> {
         let stages = counters::stage_usage(&counters::Counters::new(), &row.counter_increases);
-        if stages.is_empty() || row.size.0 > STRIPE_DATA_BYTES_MAX as u64 {
+        if stages.is_empty() || row.object_size.0 > STRIPE_DATA_BYTES_MAX as u64 {
             return None;
         }
         let sum_us = |stage_names: &[&str], metric: fn(&StageUsage) -> f64| {
@@ -168,13 +168,13 @@ impl LatencyBreakdown {
             }
             Operation::Get => (wall_us("lookup"), wall_us("gather"), None),
         };
-        let other_us = mean_us - metadata_us - nodes_us - copy_us.unwrap_or(0.0);
+        let rest_us = mean_us - metadata_us - nodes_us - copy_us.unwrap_or(0.0);
         Some(Self {
             mean_us,
             metadata_us,
             nodes_us,
             copy_us,
-            other_us,
+            rest_us,
         })
     }
 }
@@ -186,16 +186,16 @@ fn print_latency_breakdown(rows: &[ResultRow]) {
             metadata_us,
             nodes_us,
             copy_us,
-            other_us,
+            rest_us,
         } = LatencyBreakdown::from_row(row)?;
         let latencies_us = [
             Some(mean_us),
             Some(metadata_us),
             Some(nodes_us),
             copy_us,
-            Some(other_us),
+            Some(rest_us),
         ];
-        let extra_columns = [
+        let cpu_and_cache_values = [
             Some(row.client_cpu_us()),
             row.gateway_cpu_us(),
             row.cache_hit_percent(),
@@ -208,7 +208,7 @@ fn print_latency_breakdown(rows: &[ResultRow]) {
                 .chain(
                     latencies_us
                         .into_iter()
-                        .chain(extra_columns)
+                        .chain(cpu_and_cache_values)
                         .map(format_cell),
                 )
                 .collect(),
@@ -258,13 +258,13 @@ pub(super) fn to_json(rows: &[ResultRow]) -> Value {
                 "metadata_us": breakdown.metadata_us,
                 "nodes_us": breakdown.nodes_us,
                 "copy_us": breakdown.copy_us,
-                "rest_us": breakdown.other_us,
+                "rest_us": breakdown.rest_us,
             })
         });
         json!({
             "over": row.transport_name,
             "operation": row.operation.name(),
-            "object_bytes": row.size.0,
+            "object_bytes": row.object_size.0,
             "concurrency": row.concurrency,
             "seconds": measurement.elapsed_seconds,
             "operations": measurement.successful_operation_count(),

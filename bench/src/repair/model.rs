@@ -94,7 +94,7 @@ impl RebuildHoursByResource {
     }
 }
 
-fn build_cluster_map(node_count: u32, disks_per_node: u32) -> ClusterMap {
+fn build_map_without_groups(node_count: u32, disks_per_node: u32) -> ClusterMap {
     let mut map = ClusterMap::default();
     for node_id in 0..node_count {
         let (endpoints, rack) = (Vec::new(), "rack".to_owned());
@@ -107,13 +107,13 @@ fn build_cluster_map(node_count: u32, disks_per_node: u32) -> ClusterMap {
             },
         );
         for disk_index in 0..disks_per_node {
-            let disk_info = Disk {
+            let disk = Disk {
                 node: NodeId(node_id),
                 weight: 1,
                 state: DiskState::Up,
             };
             map.disks
-                .insert(DiskId(node_id * disks_per_node + disk_index), disk_info);
+                .insert(DiskId(node_id * disks_per_node + disk_index), disk);
         }
     }
     map
@@ -125,7 +125,7 @@ fn simulate_disk_loss(
     disks_per_node: u32,
     group_count: Option<usize>,
 ) -> PeakLoad {
-    let mut map = build_cluster_map(node_count, disks_per_node);
+    let mut map = build_map_without_groups(node_count, disks_per_node);
     map.groups = plan(
         &map,
         group_count.unwrap_or_else(|| recommended_group_count(map.disks.len(), Level::NEWEST)),
@@ -135,16 +135,16 @@ fn simulate_disk_loss(
         disk.state = DiskState::Poisoned;
     }
     let slot_moves = moves_between(&map.groups, &reassign_lost_slots(&map.groups, &map));
-    let (mut read_share_by_disk, mut write_share_by_disk) = (
+    let (mut read_fraction_by_disk, mut write_fraction_by_disk) = (
         BTreeMap::<DiskId, f64>::new(),
         BTreeMap::<DiskId, f64>::new(),
     );
-    let (mut inbound_share_by_node, mut outbound_share_by_node) = (
+    let (mut inbound_fraction_by_node, mut outbound_fraction_by_node) = (
         BTreeMap::<NodeId, f64>::new(),
         BTreeMap::<NodeId, f64>::new(),
     );
     let mut helper_node_ids = BTreeSet::new();
-    let data_share_per_slot = 1.0 / slot_moves.len().max(1) as f64;
+    let data_fraction_per_slot = 1.0 / slot_moves.len().max(1) as f64;
     let surviving_disk_ids = |group_id| {
         let slots = map
             .placement_group(group_id)
@@ -156,11 +156,11 @@ fn simulate_disk_loss(
             .collect::<Vec<_>>()
     };
     for slot_move in &slot_moves {
-        *write_share_by_disk.entry(slot_move.to_disk).or_default() += data_share_per_slot;
+        *write_fraction_by_disk.entry(slot_move.to_disk).or_default() += data_fraction_per_slot;
         if let Some(destination_node_id) = map.node_of(slot_move.to_disk) {
-            *inbound_share_by_node
+            *inbound_fraction_by_node
                 .entry(destination_node_id)
-                .or_default() += data_share_per_slot;
+                .or_default() += data_fraction_per_slot;
         }
         // Each node with a surviving shard (a helper) reconstructs an equal share of the lost
         // shards. For each shard that it reconstructs, a helper reads one input shard locally and
@@ -168,15 +168,15 @@ fn simulate_disk_loss(
         // average also supplies nine input shards to other helpers. So it receives nine shards and
         // sends ten.
         let source_disk_ids = surviving_disk_ids(slot_move.group_id);
-        let helper_share = data_share_per_slot / source_disk_ids.len().max(1) as f64;
+        let data_fraction_per_helper = data_fraction_per_slot / source_disk_ids.len().max(1) as f64;
         for node_id in source_disk_ids
             .iter()
             .filter_map(|disk_id| map.node_of(*disk_id))
         {
-            *inbound_share_by_node.entry(node_id).or_default() +=
-                helper_share * (DATA_SHARDS - 1) as f64;
-            *outbound_share_by_node.entry(node_id).or_default() +=
-                helper_share * DATA_SHARDS as f64;
+            *inbound_fraction_by_node.entry(node_id).or_default() +=
+                data_fraction_per_helper * (DATA_SHARDS - 1) as f64;
+            *outbound_fraction_by_node.entry(node_id).or_default() +=
+                data_fraction_per_helper * DATA_SHARDS as f64;
             helper_node_ids.insert(node_id);
         }
     }
@@ -188,24 +188,28 @@ fn simulate_disk_loss(
         let mut source_disk_ids = surviving_disk_ids(slot_move.group_id);
         // Repair prefers the fastest source disks, which are modelled here as the least loaded
         // ones.
-        let read_load =
-            |disk_id: &DiskId| read_share_by_disk.get(disk_id).copied().unwrap_or_default();
+        let read_fraction = |disk_id: &DiskId| {
+            read_fraction_by_disk
+                .get(disk_id)
+                .copied()
+                .unwrap_or_default()
+        };
         source_disk_ids.sort_by(|left_disk, right_disk| {
-            read_load(left_disk).total_cmp(&read_load(right_disk))
+            read_fraction(left_disk).total_cmp(&read_fraction(right_disk))
         });
         for source_disk_id in source_disk_ids.into_iter().take(DATA_SHARDS) {
-            *read_share_by_disk.entry(source_disk_id).or_default() +=
-                data_share_per_slot / SIMULATED_STRIPES_PER_GROUP as f64;
+            *read_fraction_by_disk.entry(source_disk_id).or_default() +=
+                data_fraction_per_slot / SIMULATED_STRIPES_PER_GROUP as f64;
         }
     }
-    let max_load = |loads: Vec<f64>| loads.into_iter().fold(0.0, f64::max);
+    let max_fraction = |fractions: Vec<f64>| fractions.into_iter().fold(0.0, f64::max);
     PeakLoad {
-        disk_read_fraction: max_load(read_share_by_disk.into_values().collect()),
-        disk_write_fraction: max_load(write_share_by_disk.into_values().collect()),
-        network_fraction: max_load(
-            inbound_share_by_node
+        disk_read_fraction: max_fraction(read_fraction_by_disk.into_values().collect()),
+        disk_write_fraction: max_fraction(write_fraction_by_disk.into_values().collect()),
+        network_fraction: max_fraction(
+            inbound_fraction_by_node
                 .into_values()
-                .chain(outbound_share_by_node.into_values())
+                .chain(outbound_fraction_by_node.into_values())
                 .collect(),
         ),
         helper_node_count: helper_node_ids.len(),
@@ -293,7 +297,7 @@ mod tests {
         size: ModelArguments,
     }
 
-    fn parse_model(arguments: &[&str]) -> ModelArguments {
+    fn parse_model_arguments(arguments: &[&str]) -> ModelArguments {
         TestCli::parse_from(std::iter::once(&"model").chain(arguments)).size
     }
 
@@ -314,13 +318,13 @@ mod tests {
             (0.99..1.01).contains(&peak_load.network_fraction) && peak_load.helper_node_count == 13,
             "{peak_load:?}"
         );
-        let hours = parse_model(&[]).hours_by_resource(14);
+        let hours = parse_model_arguments(&[]).hours_by_resource(14);
         assert!(
             hours.bottleneck_hours() < 12.0 && hours.bottleneck_hours() == hours.disk_writes,
             "{hours:?}"
         );
         assert!(
-            parse_model(&["--link", "1.1GiB"])
+            parse_model_arguments(&["--link", "1.1GiB"])
                 .hours_by_resource(14)
                 .bottleneck_hours()
                 < 12.0,
@@ -331,7 +335,7 @@ mod tests {
     #[test]
     fn rebuild_is_faster_with_more_nodes() {
         let [small_cluster_hours, large_cluster_hours] = [14, 56].map(|node_count| {
-            parse_model(&["--disks", "4"])
+            parse_model_arguments(&["--disks", "4"])
                 .hours_by_resource(node_count)
                 .bottleneck_hours()
         });
@@ -344,7 +348,7 @@ mod tests {
     #[test]
     fn large_clusters_rebuild_a_disk_within_an_hour() {
         for node_count in [2400, 6000] {
-            let hours = parse_model(&["--disks", "1"]).hours_by_resource(node_count);
+            let hours = parse_model_arguments(&["--disks", "1"]).hours_by_resource(node_count);
             assert!(
                 hours.bottleneck_hours() < 1.0,
                 "{node_count} nodes: {hours:?}"

@@ -50,7 +50,7 @@ const UPTIME_MARKED_OUT: Duration = Duration::from_secs(1200);
 
 /// Measures a cluster with `disk_count` disks.
 pub(super) fn measure_cluster_costs(
-    run: &RunControl<'_>,
+    run_control: &RunControl<'_>,
     dir: &Path,
     disk_count: u32,
 ) -> Result<Vec<Measurement>> {
@@ -71,7 +71,7 @@ pub(super) fn measure_cluster_costs(
             .map(register_node_command)
             .collect::<Vec<_>>(),
     )?;
-    run.check_interrupted()?;
+    run_control.check_interrupted()?;
     let build_time =
         cluster_group.apply_commands(&[ClusterCommand::BuildPlacementGroups { count: None }])?;
     let mut measurements = vec![time_measurement(
@@ -91,11 +91,11 @@ pub(super) fn measure_cluster_costs(
     measurements.push(time_measurement("node restart", restart_time));
 
     measurements.extend(measure_heartbeats(&cluster_group, disk_count)?);
-    run.check_interrupted()?;
+    run_control.check_interrupted()?;
     measurements.extend(measure_disk_loss(&mut cluster_group, &map, disk_count)?);
-    run.check_interrupted()?;
+    run_control.check_interrupted()?;
     measurements.push(measure_node_addition(&mut cluster_group, disk_count)?);
-    run.check_interrupted()?;
+    run_control.check_interrupted()?;
     measurements.push(measure_silent_nodes(&mut cluster_group, disk_count)?);
     Ok(measurements)
 }
@@ -121,10 +121,10 @@ fn median_time(
 }
 
 fn register_node_command(node_id: u32) -> ClusterCommand {
-    let [_, high, middle, low] = node_id.to_be_bytes();
+    let [_, high_byte, middle_byte, low_byte] = node_id.to_be_bytes();
     ClusterCommand::RegisterNode {
         node: NodeId(node_id),
-        endpoints: vec![format!("tcp:127.{high}.{middle}.{low}:9201")],
+        endpoints: vec![format!("tcp:127.{high_byte}.{middle_byte}.{low_byte}:9201")],
         rack: format!("rack-{}", node_id / 12),
         disks: vec![(DiskId(node_id), 18_627)],
     }

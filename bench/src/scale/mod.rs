@@ -83,8 +83,8 @@ pub async fn run(arguments: ScaleArguments) -> Result<()> {
         signal(SignalKind::interrupt())?,
         signal(SignalKind::terminate())?,
     );
-    let (json_path, stop_flag) = (arguments.json.clone(), Arc::clone(&stop_requested));
-    let mut task = tokio::task::spawn_blocking(move || measure_all(&arguments, &stop_flag));
+    let (json_path, task_stop_flag) = (arguments.json.clone(), Arc::clone(&stop_requested));
+    let mut task = tokio::task::spawn_blocking(move || measure_all(&arguments, &task_stop_flag));
     let tables = tokio::select! {
         result = &mut task => result??,
         _ = sigint.recv() => stop_and_wait(&stop_requested, task).await?,
@@ -139,26 +139,30 @@ fn measure_all(arguments: &ScaleArguments, stop_flag: &AtomicBool) -> Result<Vec
     let style = ProgressStyle::with_template(
         "{spinner} {msg} {wide_bar} {human_pos} of {human_len}, {eta} left",
     )?;
-    let run = RunControl {
+    let run_control = RunControl {
         stop_flag,
         progress_bar: ProgressBar::new(arguments.objects).with_style(style),
     };
-    run.progress_bar.enable_steady_tick(PROGRESS_TICK_INTERVAL);
+    run_control
+        .progress_bar
+        .enable_steady_tick(PROGRESS_TICK_INTERVAL);
 
     let mut tables = if arguments.only_users {
         Vec::new()
     } else {
-        measure_objects_disks_and_nodes(arguments, &run, dir.path())?
+        measure_objects_disks_and_nodes(arguments, &run_control, dir.path())?
     };
 
-    run.progress_bar
+    run_control
+        .progress_bar
         .set_style(ProgressStyle::with_template(SPINNER_TEMPLATE)?);
     let user_counts = tenfold_sizes(arguments.users);
     let user_measurements = measure_each_size(user_counts, |user_count| {
-        run.progress_bar
+        run_control
+            .progress_bar
             .set_message(format!("{} users", format_with_separators(user_count)));
         settings::measure_user_costs(
-            &run,
+            &run_control,
             &dir.path().join(format!("users-{user_count}")),
             user_count,
         )
@@ -168,7 +172,7 @@ fn measure_all(arguments: &ScaleArguments, stop_flag: &AtomicBool) -> Result<Vec
         user_counts,
         user_measurements,
     ));
-    run.progress_bar.finish_and_clear();
+    run_control.progress_bar.finish_and_clear();
     dir.close()
         .context("failed to remove the temporary directory")?;
     Ok(tables)
@@ -177,30 +181,35 @@ fn measure_all(arguments: &ScaleArguments, stop_flag: &AtomicBool) -> Result<Vec
 /// Measures growth with the number of objects, disks and nodes.
 fn measure_objects_disks_and_nodes(
     arguments: &ScaleArguments,
-    run: &RunControl<'_>,
+    run_control: &RunControl<'_>,
     dir: &Path,
 ) -> Result<Vec<ScalingTable>> {
-    run.progress_bar.set_message("objects");
+    run_control.progress_bar.set_message("objects");
     let (group_dir, mut stored_object_count) = (dir.join("index"), 0);
     let object_counts = tenfold_sizes(arguments.objects);
     let object_measurements = measure_each_size(object_counts, |object_count| {
-        let measurements =
-            objects::measure_object_costs(run, &group_dir, stored_object_count, object_count)?;
+        let measurements = objects::measure_object_costs(
+            run_control,
+            &group_dir,
+            stored_object_count,
+            object_count,
+        )?;
         stored_object_count = object_count;
         Ok(measurements)
     })?;
     std::fs::remove_dir_all(&group_dir)?;
 
-    run.progress_bar
+    run_control
+        .progress_bar
         .set_style(ProgressStyle::with_template(SPINNER_TEMPLATE)?);
     let disk_counts = tenfold_sizes(arguments.disks.into());
     let disk_measurements = measure_each_size(disk_counts, |disk_count| {
-        run.progress_bar.set_message(format!(
+        run_control.progress_bar.set_message(format!(
             "a cluster of {} disks",
             format_with_separators(disk_count)
         ));
         cluster::measure_cluster_costs(
-            run,
+            run_control,
             &dir.join(format!("cluster-{disk_count}")),
             disk_count as u32,
         )
@@ -208,8 +217,8 @@ fn measure_objects_disks_and_nodes(
 
     let default_model = model::ModelArguments::with_defaults()?;
     let model_measurements = measure_each_size(MODEL_NODE_COUNTS, |node_count| {
-        run.check_interrupted()?;
-        run.progress_bar.set_message(format!(
+        run_control.check_interrupted()?;
+        run_control.progress_bar.set_message(format!(
             "modelling a disk rebuild with {} nodes",
             format_with_separators(node_count)
         ));
@@ -265,16 +274,16 @@ mod tests {
     #[test]
     fn small_cluster_benchmark_runs() {
         let (dir, stop_flag) = (tempfile::tempdir().unwrap(), AtomicBool::new(false));
-        let run = RunControl {
+        let run_control = RunControl {
             stop_flag: &stop_flag,
             progress_bar: ProgressBar::hidden(),
         };
         let measurements =
-            cluster::measure_cluster_costs(&run, &dir.path().join("cluster"), 24).unwrap();
+            cluster::measure_cluster_costs(&run_control, &dir.path().join("cluster"), 24).unwrap();
         assert!(measurements.len() > 10, "{measurements:?}");
         stop_flag.store(true, Ordering::Relaxed);
-        let error =
-            cluster::measure_cluster_costs(&run, &dir.path().join("stopped"), 24).unwrap_err();
+        let error = cluster::measure_cluster_costs(&run_control, &dir.path().join("stopped"), 24)
+            .unwrap_err();
         assert!(error.to_string().contains("interrupted"));
     }
 }

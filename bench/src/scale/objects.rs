@@ -45,16 +45,16 @@ const COMPACTION_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_CPU_SECONDS: f64 = 0.1;
 
 /// Returns the position of an object's key on the ring.
-fn key_position(object_number: u64) -> u32 {
+fn ring_position(object_number: u64) -> u32 {
     (object_number as u32).wrapping_mul(GOLDEN_RATIO_STEP)
 }
 
-pub(super) fn key_at_position(position: u32) -> String {
+pub(super) fn key_at_ring_position(position: u32) -> String {
     format!("data/{:04x}/{:04x}.jpg", position >> 16, position & 0xffff)
 }
 
 pub(super) fn key(object_number: u64) -> Result<ObjectKey> {
-    Ok(ObjectKey::new(&key_at_position(key_position(
+    Ok(ObjectKey::new(&key_at_ring_position(ring_position(
         object_number,
     )))?)
 }
@@ -87,7 +87,7 @@ fn free_bytes(dir: &Path) -> Result<u64> {
 /// Stores the objects numbered `first_object_number..end_object_number`, and measures the cost of
 /// storing them. Then measures reads over all objects stored so far.
 pub(super) fn measure_object_costs(
-    run: &RunControl<'_>,
+    run_control: &RunControl<'_>,
     dir: &Path,
     first_object_number: u64,
     end_object_number: u64,
@@ -100,7 +100,7 @@ pub(super) fn measure_object_costs(
     }
     for batch_start in (first_object_number..end_object_number).step_by(COMMANDS_PER_BATCH as usize)
     {
-        run.check_interrupted()?;
+        run_control.check_interrupted()?;
         ensure!(
             free_bytes(dir)? > FREE_BYTES_MIN,
             "the file system that holds {} is nearly full",
@@ -108,9 +108,9 @@ pub(super) fn measure_object_costs(
         );
         let batch_end = end_object_number.min(batch_start + COMMANDS_PER_BATCH);
         apply_time += store_objects(&mut group, batch_start, batch_end)?;
-        run.progress_bar.inc(batch_end - batch_start);
+        run_control.progress_bar.inc(batch_end - batch_start);
     }
-    wait_for_compaction(run)?;
+    wait_for_compaction(run_control)?;
     drop(group);
     let (added_object_count, used_cpu_seconds) = (
         (end_object_number - first_object_number) as f64,
@@ -133,7 +133,7 @@ pub(super) fn measure_object_costs(
             disk_bytes(dir)? as f64 / end_object_number as f64,
         ),
     ];
-    measurements.extend(measure_reads_in_child(run, dir, end_object_number)?);
+    measurements.extend(measure_reads_in_child(run_control, dir, end_object_number)?);
     Ok(measurements)
 }
 
@@ -145,11 +145,11 @@ fn initial_commands() -> Vec<Envelope<IndexCommand>> {
     let unlimited_rows = u32::MAX;
     let commands = [
         IndexCommand::Fence {
-            number: 1,
+            fence_number: 1,
             fence: key_slot_owners,
         },
         IndexCommand::Fence {
-            number: 2,
+            fence_number: 2,
             fence: Fence::LeaseGranted(GATEWAY_LEASE_ID),
         },
         // The first `CountUsage` counts object versions, and the second counts multipart uploads.
@@ -181,15 +181,21 @@ fn internal_command(command: IndexCommand) -> Envelope<IndexCommand> {
 ///
 /// Like a gateway, it then sends `AdvanceWatermark` to promise that it will not retry these
 /// commands. The group then discards their stored responses.
-pub(super) fn store_objects(group: &mut ObjectGroup, start: u64, end: u64) -> Result<Duration> {
-    let commands = (start..end).map(put_command).collect::<Result<Vec<_>>>()?;
+pub(super) fn store_objects(
+    group: &mut ObjectGroup,
+    first_object_number: u64,
+    end_object_number: u64,
+) -> Result<Duration> {
+    let commands = (first_object_number..end_object_number)
+        .map(put_command)
+        .collect::<Result<Vec<_>>>()?;
     let watermark = Watermark {
-        commands_below: end + 1,
-        stripes_below: end / OBJECTS_PER_STRIPE,
+        commands_below: end_object_number + 1,
+        stripes_below: end_object_number / OBJECTS_PER_STRIPE,
         reads_below: u64::MAX,
     };
-    let elapsed = group.apply_commands(&commands)?;
-    Ok(elapsed
+    let put_time = group.apply_commands(&commands)?;
+    Ok(put_time
         + group.apply_commands(&[internal_command(IndexCommand::AdvanceWatermark {
             lease: GATEWAY_LEASE_ID,
             watermark,
@@ -265,11 +271,11 @@ fn fake_digest(seed: u64) -> [u8; 16] {
 }
 
 /// Waits until compaction is idle, for at most `COMPACTION_TIMEOUT`.
-fn wait_for_compaction(run: &RunControl<'_>) -> Result<()> {
+fn wait_for_compaction(run_control: &RunControl<'_>) -> Result<()> {
     let (start_time, pid) = (Instant::now(), std::process::id());
     let mut previous_cpu_seconds = cpu_seconds(pid)?;
     while start_time.elapsed() < COMPACTION_TIMEOUT {
-        run.check_interrupted()?;
+        run_control.check_interrupted()?;
         std::thread::sleep(COMPACTION_POLL_INTERVAL);
         let current_cpu_seconds = cpu_seconds(pid)?;
         if current_cpu_seconds - previous_cpu_seconds < IDLE_CPU_SECONDS {
@@ -299,7 +305,7 @@ fn disk_bytes(dir: &Path) -> Result<u64> {
 /// Measures reads in a child process, so that the caches start cold. The child also uses only as
 /// much memory as a metadata replica with `object_count` objects would.
 fn measure_reads_in_child(
-    run: &RunControl<'_>,
+    run_control: &RunControl<'_>,
     dir: &Path,
     object_count: u64,
 ) -> Result<Vec<Measurement>> {
@@ -316,7 +322,7 @@ fn measure_reads_in_child(
         .stderr(Stdio::inherit())
         .output()
         .context("failed to start the benchmark's metadata reader process")?;
-    run.check_interrupted()?;
+    run_control.check_interrupted()?;
     ensure!(
         output.status.success(),
         "the benchmark's metadata reader process failed: {}",
@@ -335,10 +341,10 @@ mod tests {
     #[test]
     fn keys_are_unique_and_evenly_spread() {
         let keys: BTreeSet<String> = (0..20_000)
-            .map(|object_number| key_at_position(key_position(object_number)))
+            .map(|object_number| key_at_ring_position(ring_position(object_number)))
             .collect();
         assert_eq!(keys.len(), 20_000);
-        let first_half_count = keys.range(..key_at_position(1 << 31)).count();
+        let first_half_count = keys.range(..key_at_ring_position(1 << 31)).count();
         assert!(
             (9_990..10_010).contains(&first_half_count),
             "{first_half_count}"

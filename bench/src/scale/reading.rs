@@ -6,13 +6,15 @@
 //! machine's speed.
 
 use super::growth::{GrowthLimit, Measurement, format_with_separators};
-use super::objects::{BUCKET_ID, OBJECTS_PER_STRIPE, PLACEMENT_GROUP_COUNT, key, key_at_position};
+use super::objects::{
+    BUCKET_ID, OBJECTS_PER_STRIPE, PLACEMENT_GROUP_COUNT, key, key_at_ring_position,
+};
 use crate::processes::peak_rss_kib;
 use anyhow::{Result, bail, ensure};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tenfour_metadata::server::bench::{MeasuredResponse, ObjectGroup};
-use tenfour_metadata_client::api::index::{STRIPES_MAX, StripeSelector, VersionsRequest};
+use tenfour_metadata_client::api::index::{ListVersionsRequest, STRIPES_MAX, StripeSelector};
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse, ListRequest};
 use tenfour_types::PlacementGroupId;
 use tenfour_types::limits::LIST_KEYS_MAX;
@@ -74,7 +76,7 @@ impl QueryTotals {
     fn add_query<A>(&mut self, reply: &MeasuredResponse<A>) {
         self.query_count += 1;
         self.elapsed += reply.elapsed;
-        self.rows_read += reply.row_count;
+        self.rows_read += reply.accessed_row_count;
         self.response_bytes += reply.response_bytes;
     }
 
@@ -156,9 +158,9 @@ pub(super) fn measure_reads(dir: &Path, object_count: u64) -> Result<Vec<Measure
 
     let backup = group.measure_backup()?;
     ensure!(
-        backup.row_count > object_count,
+        backup.accessed_row_count > object_count,
         "the backup snapshot has only {} rows; expected more rows than stored objects",
-        format_with_separators(backup.row_count)
+        format_with_separators(backup.accessed_row_count)
     );
     measurements.extend([
         Measurement::new(
@@ -215,7 +217,7 @@ fn measure_list_pages(
             bucket: BUCKET_ID,
             prefix: "data/".to_owned(),
             delimiter: delimiter.map(str::to_owned),
-            after: start_ring_position.map(key_at_position),
+            after: start_ring_position.map(key_at_ring_position),
             limit: LIST_KEYS_MAX as u32,
         };
         let reply = group.query(&IndexQuery::List(request))?;
@@ -237,12 +239,12 @@ fn measure_list_pages(
 fn measure_lifecycle_scan(group: &ObjectGroup) -> Result<[Measurement; 3]> {
     let (mut totals, mut version_count) = (QueryTotals::default(), 0);
     for page_index in 0..PAGES_PER_LISTING {
-        let request = VersionsRequest {
+        let request = ListVersionsRequest {
             bucket: BUCKET_ID,
             prefix: String::new(),
             delimiter: None,
             after: Some((
-                key_at_position(u32::MAX / (PAGES_PER_LISTING + 1) * page_index),
+                key_at_ring_position(u32::MAX / (PAGES_PER_LISTING + 1) * page_index),
                 None,
             )),
             limit: LIST_KEYS_MAX as u32,
@@ -268,7 +270,7 @@ fn measure_lifecycle_scan(group: &ObjectGroup) -> Result<[Measurement; 3]> {
 fn measure_stripe_scan(group: &ObjectGroup, object_count: u64) -> Result<[Measurement; 3]> {
     let (mut totals, mut cursor, mut stripe_count) = (QueryTotals::default(), None, 0);
     loop {
-        let selectors = vec![StripeSelector::Group(PlacementGroupId(0))];
+        let selectors = vec![StripeSelector::PlacementGroup(PlacementGroupId(0))];
         let reply = group.query(&IndexQuery::StripesMatching {
             selectors,
             after: cursor,

@@ -44,7 +44,7 @@ const START_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Runs the measurements on a cluster with `user_count` users. Blocks, so it must run on a blocking
 /// thread of a Tokio runtime.
 pub(super) fn measure_user_costs(
-    run: &RunControl<'_>,
+    run_control: &RunControl<'_>,
     dir: &Path,
     user_count: u64,
 ) -> Result<Vec<Measurement>> {
@@ -54,7 +54,7 @@ pub(super) fn measure_user_costs(
         ClusterKey::generate(),
         BTreeMap::from([(1, listen_address)]),
     );
-    let client_config =
+    let client_options =
         MetadataClientOptions::new(CLUSTER_ID, cluster_key.clone(), vec![listen_address]);
     let mut replica_config = MetadataServerConfig::new(
         1,
@@ -75,17 +75,19 @@ pub(super) fn measure_user_costs(
         ..replica_config.clone()
     };
     std::fs::create_dir_all(dir)?;
-    runtime.block_on(with_replica(bootstrap_config, &client_config, async |_| {
-        Ok(())
-    }))?;
-    populate_replica(run, &replica_config.dir, user_count)?;
+    runtime.block_on(with_replica(
+        bootstrap_config,
+        &client_options,
+        async |_| Ok(()),
+    ))?;
+    populate_replica(run_control, &replica_config.dir, user_count)?;
 
     let (mut measurements, backup) = runtime.block_on(with_replica(
         replica_config.clone(),
-        &client_config,
+        &client_options,
         async |_| {
             let initial_cpu_time = process_cpu_time();
-            let metadata_client = Metadata::connect(client_config.clone()).await?;
+            let metadata_client = Metadata::connect(client_options.clone()).await?;
             ensure!(
                 may_get_object(&metadata_client.config(), 0)?,
                 "a user cannot read its own bucket"
@@ -110,7 +112,7 @@ pub(super) fn measure_user_costs(
                 measure_authorization(&metadata_client.config(), user_count)?,
                 gateway_start_measurement,
             ];
-            run.check_interrupted()?;
+            run_control.check_interrupted()?;
             let initial_cpu_time = process_cpu_time();
             let backup = back_up(&metadata_client).await?;
             measurements.push(cpu_time_measurement_since("backup", initial_cpu_time));
@@ -136,10 +138,10 @@ pub(super) fn measure_user_costs(
             ..replica_config
         },
     );
-    restore_to(&restored_config, backup)?;
+    restore_replica(&restored_config, backup)?;
     runtime.block_on(with_replica(
         restored_config,
-        &client_config,
+        &client_options,
         async |metadata_client| {
             let config = metadata_client.config();
             let user_and_bucket_counts = (config.users.len() as u64, config.settings.len() as u64);
@@ -177,13 +179,13 @@ fn cpu_time_measurement_since(label: &str, initial_cpu_time: Duration) -> Measur
 /// Starts a replica, runs `use_client` with a client connected to it, and shuts the replica down.
 async fn with_replica<T>(
     replica_config: MetadataServerConfig,
-    client_config: &MetadataClientOptions,
+    client_options: &MetadataClientOptions,
     use_client: impl AsyncFnOnce(Metadata) -> Result<T>,
 ) -> Result<T> {
     let server = MetadataServer::start(replica_config).await?;
     let deadline = Instant::now() + START_TIMEOUT.scaled();
     let result = loop {
-        match Metadata::connect(client_config.clone()).await {
+        match Metadata::connect(client_options.clone()).await {
             Ok(metadata_client) if !metadata_client.index_groups().is_empty() => {
                 break use_client(metadata_client).await;
             }
@@ -243,7 +245,11 @@ fn bucket_policy(user_number: u64, denies_get: bool) -> Result<String> {
 
 /// Creates the users and buckets, each with a policy, directly in the tables of a stopped replica.
 /// Creating them through Raft would be slow, because each bucket would wait for a log flush.
-fn populate_replica(run: &RunControl<'_>, replica_dir: &Path, user_count: u64) -> Result<()> {
+fn populate_replica(
+    run_control: &RunControl<'_>,
+    replica_dir: &Path,
+    user_count: u64,
+) -> Result<()> {
     let (mut cluster_group, mut object_group) = (
         ClusterGroup::open(replica_dir)?,
         ObjectGroup::open(replica_dir)?,
@@ -251,7 +257,7 @@ fn populate_replica(run: &RunControl<'_>, replica_dir: &Path, user_count: u64) -
     for (identity_revision, first_user_number) in
         (0..).zip((0..user_count).step_by(USERS_PER_BATCH as usize))
     {
-        run.check_interrupted()?;
+        run_control.check_interrupted()?;
         let (mut identity_change, mut bucket_commands) = (
             IdentityChange {
                 expected_revision: identity_revision,
@@ -293,7 +299,7 @@ fn populate_replica(run: &RunControl<'_>, replica_dir: &Path, user_count: u64) -
                 .into();
                 bucket_commands.push(ClusterCommand::CreateBucketWithSettings {
                     name: bucket_name(user_number, bucket_number)?,
-                    owner: credentials.access_key.clone(),
+                    owner_access_key: credentials.access_key.clone(),
                     created_ms: 1_800_000_000_000,
                     settings: BucketSettings {
                         documents,
@@ -446,7 +452,7 @@ async fn back_up(metadata_client: &Metadata) -> Result<(Catalogue, Vec<Vec<u8>>)
     ))
 }
 
-fn restore_to(
+fn restore_replica(
     replica_config: &MetadataServerConfig,
     (catalogue, snapshots): (Catalogue, Vec<Vec<u8>>),
 ) -> Result<()> {

@@ -21,7 +21,7 @@ pub(super) struct CheckpointLayout {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum CheckpointPhase {
     Save,
-    Resume,
+    ReadBack,
 }
 
 impl CheckpointLayout {
@@ -56,7 +56,7 @@ impl CheckpointLayout {
         let mut upload = worker.create_upload(&self.key(rank)).await?;
         let mut parts_saved = 0;
         for (_, content) in self.parts(rank) {
-            worker.prepare(content).await?;
+            worker.prepare_put_buffer(content).await?;
             let started_at = Instant::now();
             worker.put_part(&mut upload).await?;
             stats.record_request(started_at.elapsed(), content.len())?;
@@ -110,7 +110,7 @@ impl CheckpointLayout {
                     CheckpointPhase::Save => {
                         layout.save(rank, None, &mut worker, &mut stats).await?;
                     }
-                    CheckpointPhase::Resume => {
+                    CheckpointPhase::ReadBack => {
                         layout
                             .read_back(rank, usize::MAX, None, &mut worker, &mut stats)
                             .await?;

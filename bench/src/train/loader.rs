@@ -107,8 +107,8 @@ pub(super) async fn run_training(
     let mut tasks = JoinSet::new();
     let mut batch_queues = VecDeque::new();
     for (worker, objects) in workers_and_objects {
-        let (batch_size_sender, queue) = mpsc::channel(PREFETCH_BATCHES);
-        batch_queues.push_back(queue);
+        let (batch_size_sender, batch_queue) = mpsc::channel(PREFETCH_BATCHES);
+        batch_queues.push_back(batch_queue);
         tasks.spawn(run_worker(
             data_set.clone(),
             worker,
@@ -126,14 +126,14 @@ pub(super) async fn run_training(
         busy_until: Instant::now(),
         idle_time: Duration::ZERO,
     };
-    let mut image_count = 0;
-    while let Some(mut queue) = batch_queues.pop_front() {
-        let Some(batch_size_result) = queue.recv().await else {
+    let mut images_processed = 0;
+    while let Some(mut batch_queue) = batch_queues.pop_front() {
+        let Some(batch_size_result) = batch_queue.recv().await else {
             continue;
         };
         let images_in_batch = batch_size_result?;
-        image_count += images_in_batch;
-        batch_queues.push_back(queue);
+        images_processed += images_in_batch;
+        batch_queues.push_back(batch_queue);
         sleep_until(gpu.accept_batch(
             Instant::now(),
             images_in_batch as f64 / plan.batch_size as f64,
@@ -146,7 +146,7 @@ pub(super) async fn run_training(
         stats.merge(&result??)?;
     }
     Ok(TrainingResult {
-        images_processed: image_count,
+        images_processed,
         gpu_idle_time: gpu.idle_time,
         stats,
     })
@@ -276,17 +276,17 @@ mod tests {
             step_time: Duration::ZERO,
             uses_get_many: false,
         };
-        let assignments = plan.assign_shuffled_images(&data_set, 3);
+        let images_by_worker = plan.assign_shuffled_images(&data_set, 3);
         assert_eq!(
-            assignments.iter().map(Vec::len).collect::<Vec<_>>(),
+            images_by_worker.iter().map(Vec::len).collect::<Vec<_>>(),
             [18, 16, 16]
         );
-        let mut all_images = assignments.concat();
+        let mut all_images = images_by_worker.concat();
         all_images.sort_by_key(|object| data_set.key(*object));
         let two_epochs: Vec<DataSetObject> =
             data_set.images().flat_map(|image| [image, image]).collect();
         assert_eq!(all_images, two_epochs);
-        assert_ne!(assignments[0][..4], two_epochs[..4]);
+        assert_ne!(images_by_worker[0][..4], two_epochs[..4]);
         let shard_count = data_set.shards().count();
         assert_eq!(
             plan.assign_shards_in_order(&data_set, 3).concat().len(),

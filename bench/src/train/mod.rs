@@ -112,7 +112,7 @@ enum Workload {
     BatchedImageGets,
     TarShards,
     CheckpointSave,
-    CheckpointResume,
+    CheckpointReadBack,
     Tenants,
 }
 
@@ -122,7 +122,7 @@ impl Workload {
         Self::BatchedImageGets,
         Self::TarShards,
         Self::CheckpointSave,
-        Self::CheckpointResume,
+        Self::CheckpointReadBack,
         Self::Tenants,
     ];
 
@@ -132,14 +132,14 @@ impl Workload {
             Self::BatchedImageGets => "batches",
             Self::TarShards => "shards",
             Self::CheckpointSave => "save",
-            Self::CheckpointResume => "resume",
+            Self::CheckpointReadBack => "resume",
             Self::Tenants => "tenants",
         }
     }
 }
 
 /// The RDMA endpoint that a workload uses, or `None` for HTTP.
-type Route = Option<Endpoint>;
+type RdmaEndpointOrHttp = Option<Endpoint>;
 
 impl TrainArguments {
     fn validate(&self) -> Result<()> {
@@ -164,7 +164,7 @@ impl TrainArguments {
         match workload {
             Workload::SingleImageGets | Workload::TarShards => true,
             Workload::BatchedImageGets => self.batch_buffer_size().is_some(),
-            Workload::CheckpointSave | Workload::CheckpointResume => self.ranks > 0,
+            Workload::CheckpointSave | Workload::CheckpointReadBack => self.ranks > 0,
             Workload::Tenants => self.tenants > 0,
         }
     }
@@ -187,7 +187,7 @@ impl TrainArguments {
 
 pub async fn run(arguments: TrainArguments) -> Result<()> {
     arguments.validate()?;
-    let gateway = BenchGateway::resolve(&arguments.gateway)?;
+    let gateway = BenchGateway::select(&arguments.gateway)?;
     let image_count = arguments.images as usize;
     let data_set = DataSet::new(
         arguments.seed,
@@ -200,7 +200,7 @@ pub async fn run(arguments: TrainArguments) -> Result<()> {
         gateway: &gateway,
         data_set: Arc::new(data_set),
     };
-    let routes = runner.connect_routes().await?;
+    let transports = runner.connect_transports().await?;
     let upload_result =
         store::upload_missing_objects(&runner.data_set, &gateway.create_bucket_and_client().await?)
             .await;
@@ -211,20 +211,22 @@ pub async fn run(arguments: TrainArguments) -> Result<()> {
         .into_iter()
         .filter(|workload| arguments.is_enabled(*workload))
     {
-        for (route, transport) in &routes {
-            if workload == Workload::BatchedImageGets && route.is_none() {
+        for (rdma_endpoint, transport) in &transports {
+            if workload == Workload::BatchedImageGets && rdma_endpoint.is_none() {
                 continue;
             }
-            let row = runner.measure_workload(workload, route, transport).await;
-            let address = route
+            let result = runner
+                .measure_workload(workload, rdma_endpoint, transport)
+                .await;
+            let address = rdma_endpoint
                 .as_ref()
                 .map_or_else(|| gateway.http_endpoint.clone(), Endpoint::to_string);
-            let row = row
+            let row = result
                 .with_context(|| format!("the {} workload failed at {address}", workload.name()))?;
             eprintln!(
                 "{} over {}: {} operations in {:.1} s",
                 workload.name(),
-                row.transport,
+                row.transport_name,
                 row.operation_count,
                 row.cost.elapsed_seconds
             );
@@ -250,29 +252,33 @@ struct WorkloadRunner<'a> {
 impl WorkloadRunner<'_> {
     /// Connects over HTTP and over every transport given by `--fabric`. Without that flag, the only
     /// RDMA endpoint used is the first reachable one, as with an ordinary client.
-    async fn connect_routes(&self) -> Result<Vec<(Route, Transport)>> {
+    async fn connect_transports(&self) -> Result<Vec<(RdmaEndpointOrHttp, Transport)>> {
         let worker_count = usize::from(self.arguments.workers.max(self.arguments.ranks));
-        let mut routes = vec![(None, self.connect(&None, worker_count).await?)];
+        let mut transports = vec![(None, self.connect(&None, worker_count).await?)];
         let has_explicit_fabrics = !self.arguments.gateway.fabric.is_empty();
         for endpoint in &self.gateway.rdma_endpoints {
-            let route = Some(endpoint.clone());
-            match self.connect(&route, worker_count).await {
-                Ok(transport) => routes.push((route, transport)),
+            let rdma_endpoint = Some(endpoint.clone());
+            match self.connect(&rdma_endpoint, worker_count).await {
+                Ok(transport) => transports.push((rdma_endpoint, transport)),
                 Err(error) if has_explicit_fabrics => return Err(error),
                 Err(error) => eprintln!("skipping {endpoint}: {error:#}"),
             }
-            if !has_explicit_fabrics && routes.len() > 1 {
+            if !has_explicit_fabrics && transports.len() > 1 {
                 break;
             }
         }
-        match self.gateway.rdma_endpoints.is_empty() || routes.len() > 1 {
-            true => Ok(routes),
+        match self.gateway.rdma_endpoints.is_empty() || transports.len() > 1 {
+            true => Ok(transports),
             false => bail!("the gateway cannot be reached over RDMA"),
         }
     }
 
-    async fn connect(&self, route: &Route, worker_count: usize) -> Result<Transport> {
-        let Some(endpoint) = route else {
+    async fn connect(
+        &self,
+        rdma_endpoint: &RdmaEndpointOrHttp,
+        worker_count: usize,
+    ) -> Result<Transport> {
+        let Some(endpoint) = rdma_endpoint else {
             return Ok(Transport::http(
                 self.gateway.create_bucket_and_client().await?,
             ));
@@ -292,7 +298,7 @@ impl WorkloadRunner<'_> {
     async fn measure_workload(
         &self,
         workload: Workload,
-        route: &Route,
+        rdma_endpoint: &RdmaEndpointOrHttp,
         transport: &Transport,
     ) -> Result<WorkloadResult> {
         match workload {
@@ -303,11 +309,11 @@ impl WorkloadRunner<'_> {
                 self.measure_checkpoint(workload, CheckpointPhase::Save, transport)
                     .await
             }
-            Workload::CheckpointResume => {
-                self.measure_checkpoint(workload, CheckpointPhase::Resume, transport)
+            Workload::CheckpointReadBack => {
+                self.measure_checkpoint(workload, CheckpointPhase::ReadBack, transport)
                     .await
             }
-            Workload::Tenants => self.measure_tenants(route, transport).await,
+            Workload::Tenants => self.measure_tenants(rdma_endpoint, transport).await,
         }
     }
 
@@ -350,7 +356,7 @@ impl WorkloadRunner<'_> {
             .map(|(hits_before, hits_after)| hits_after.saturating_sub(hits_before));
         Ok(WorkloadResult {
             workload,
-            transport: transport.name.clone(),
+            transport_name: transport.name.clone(),
             operation_count: training_result.images_processed,
             transferred_bytes: training_result.stats.transferred_bytes,
             latency_stats: training_result.stats,
@@ -374,7 +380,7 @@ impl WorkloadRunner<'_> {
             OperationCost::measure(&self.gateway.server_processes, run_future).await?;
         Ok(WorkloadResult {
             workload,
-            transport: transport.name.clone(),
+            transport_name: transport.name.clone(),
             operation_count: stats.request_count(),
             transferred_bytes: stats.transferred_bytes,
             latency_stats: stats,
@@ -387,12 +393,15 @@ impl WorkloadRunner<'_> {
 
     async fn measure_tenants(
         &self,
-        route: &Route,
+        rdma_endpoint: &RdmaEndpointOrHttp,
         transport: &Transport,
     ) -> Result<WorkloadResult> {
         let mut tenant_transports = Vec::new();
         for _ in 0..self.arguments.tenants {
-            tenant_transports.push(self.connect(route, tenants::WORKERS_PER_TENANT).await?);
+            tenant_transports.push(
+                self.connect(rdma_endpoint, tenants::WORKERS_PER_TENANT)
+                    .await?,
+            );
         }
         let checkpoint_layout = self.checkpoint_layout_in("tenants");
         let duration = Duration::from_secs(self.arguments.seconds.max(1));
@@ -416,7 +425,7 @@ impl WorkloadRunner<'_> {
             .max_by(|left, right| left.quantile_ms(0.99).total_cmp(&right.quantile_ms(0.99)));
         Ok(WorkloadResult {
             workload: Workload::Tenants,
-            transport: transport.name.clone(),
+            transport_name: transport.name.clone(),
             operation_count: total_stats.request_count(),
             transferred_bytes: total_stats.transferred_bytes,
             latency_stats: slowest_tenant_stats

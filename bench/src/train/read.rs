@@ -39,12 +39,12 @@ pub(super) struct ObjectCursor<'a> {
     key: String,
     /// Bytes received so far.
     read_offset: u64,
-    verifier: ShardVerifier,
+    tar_shard_verifier: ShardVerifier,
 }
 
 impl<'a> ObjectCursor<'a> {
     pub(super) fn new(data_set: &'a DataSet, object: DataSetObject) -> Self {
-        let members = match object {
+        let tar_members = match object {
             DataSetObject::Image(_) => Vec::new(),
             DataSetObject::TarShard(shard_number) => data_set.tar_members(shard_number),
         };
@@ -53,7 +53,7 @@ impl<'a> ObjectCursor<'a> {
             object,
             key: data_set.key(object),
             read_offset: 0,
-            verifier: ShardVerifier::new(members),
+            tar_shard_verifier: ShardVerifier::new(tar_members),
         }
     }
 
@@ -86,7 +86,7 @@ impl<'a> ObjectCursor<'a> {
                     .await?;
                 (
                     range_bytes,
-                    self.verifier
+                    self.tar_shard_verifier
                         .verify_chunk(data)
                         .with_context(|| key.clone())?,
                 )

@@ -12,7 +12,7 @@ use tenfour_daemon::table;
 /// The result of one workload on one transport. It becomes one row of the results table.
 pub(super) struct WorkloadResult {
     pub(super) workload: Workload,
-    pub(super) transport: String,
+    pub(super) transport_name: String,
     /// Number of images, for the workloads that read the data set in epochs. Number of requests,
     /// for the other workloads.
     pub(super) operation_count: u64,
@@ -48,7 +48,7 @@ impl WorkloadResult {
         Some(self.gpu_idle_time?.as_secs_f64() * 100.0 / self.cost.elapsed_seconds)
     }
 
-    fn cached_percent(&self) -> Option<f64> {
+    fn cache_hit_percent(&self) -> Option<f64> {
         Some(self.cache_hit_count? as f64 * 100.0 / self.operation_count.max(1) as f64)
     }
 }
@@ -75,7 +75,7 @@ pub(super) fn print_results_table(rows: &[WorkloadResult], processes: &MeasuredP
     let format_row = |row: &WorkloadResult| {
         let mut cells = vec![
             row.workload.name().to_owned(),
-            row.transport.clone(),
+            row.transport_name.clone(),
             row.operation_count.to_string(),
             format!("{:.1}", row.cost.elapsed_seconds),
             format!("{:.0}", row.operations_per_second()),
@@ -83,7 +83,7 @@ pub(super) fn print_results_table(rows: &[WorkloadResult], processes: &MeasuredP
             format_percent(row.gpu_idle_percent()),
             format!("{:.2}", row.latency_stats.quantile_ms(0.5)),
             format!("{:.2}", row.latency_stats.quantile_ms(0.99)),
-            format_percent(row.cached_percent()),
+            format_percent(row.cache_hit_percent()),
             format!("{:.3}", row.ms_per_op(row.cost.client_cpu_seconds)),
         ];
         if !processes.is_empty() {
@@ -110,18 +110,19 @@ pub(super) fn print_results_table(rows: &[WorkloadResult], processes: &MeasuredP
     {
         let server_cpu_ms =
             |row: &WorkloadResult| row.ms_per_op(row.cost.total_server_cpu_seconds());
-        let is_baseline = |row: &&WorkloadResult| {
-            row.workload == Workload::SingleImageGets && row.transport == batch_row.transport
+        let is_single_get_row = |row: &&WorkloadResult| {
+            row.workload == Workload::SingleImageGets
+                && row.transport_name == batch_row.transport_name
         };
         if let Some(single_get_row) = rows
             .iter()
-            .find(is_baseline)
+            .find(is_single_get_row)
             .filter(|row| server_cpu_ms(row) > 0.0)
         {
             println!(
                 "  Over {}, batches use {:.2} times as much server CPU as single GETs. The goal is a ratio of at most 0.5, \
                  with --batch 256 --workers 16 and no cache.",
-                batch_row.transport,
+                batch_row.transport_name,
                 server_cpu_ms(batch_row) / server_cpu_ms(single_get_row)
             );
         }
@@ -140,7 +141,7 @@ pub(super) fn to_json(row: &WorkloadResult) -> Value {
     };
     json!({
         "load": row.workload.name(),
-        "over": row.transport,
+        "over": row.transport_name,
         "operations": row.operation_count,
         "bytes": row.transferred_bytes,
         "seconds": row.cost.elapsed_seconds,
@@ -150,7 +151,7 @@ pub(super) fn to_json(row: &WorkloadResult) -> Value {
         "requests": row.latency_stats.request_count(),
         "p50_ms": row.latency_stats.quantile_ms(0.5),
         "p99_ms": row.latency_stats.quantile_ms(0.99),
-        "cached_percent": row.cached_percent(),
+        "cached_percent": row.cache_hit_percent(),
         "client_cpu_ms_per_operation": row.ms_per_op(row.cost.client_cpu_seconds),
         "server_cpu_ms_per_operation": row.ms_per_op(row.cost.total_server_cpu_seconds()),
         "cpu_seconds_by_role": row.cost.server_cpu_seconds_by_role,

@@ -94,8 +94,8 @@ impl DataSet {
     }
 
     pub(super) fn image_content(&self, image_number: usize) -> Pattern {
-        let bytes = self.image_sizes.get(image_number).copied().unwrap_or(0);
-        Pattern::new(self.seed.rotate_left(32) ^ image_number as u64, bytes)
+        let image_bytes = self.image_sizes.get(image_number).copied().unwrap_or(0);
+        Pattern::new(self.seed.rotate_left(32) ^ image_number as u64, image_bytes)
     }
 
     pub(super) fn tar_members(&self, shard_number: usize) -> Vec<TarMember> {
@@ -113,11 +113,12 @@ impl DataSet {
     }
 }
 
-/// Splits the images into tar shards of about `shard_size` bytes, as evenly as possible without
+/// Splits the images into tar shards of about `target_shard_bytes` bytes, as evenly as possible without
 /// splitting an image.
-fn split_into_shards(image_sizes: &[u64], shard_size: u64) -> Vec<Range<usize>> {
+fn split_into_shards(image_sizes: &[u64], target_shard_bytes: u64) -> Vec<Range<usize>> {
     let total_bytes: u64 = image_sizes.iter().copied().map(member_bytes).sum();
-    let shard_count = (total_bytes.saturating_add(shard_size / 2) / shard_size.max(1)).max(1);
+    let shard_count =
+        (total_bytes.saturating_add(target_shard_bytes / 2) / target_shard_bytes.max(1)).max(1);
     let mut shard_image_ranges = Vec::new();
     let (mut first_image_number, mut cumulative_bytes) = (0, 0);
     for (image_number, image_size) in image_sizes.iter().enumerate() {

@@ -121,9 +121,9 @@ mod tests {
 
     fn sample_members() -> Vec<TarMember> {
         let image_sizes = [1, 512, 513, 70_000];
-        let build_member = |(number, bytes)| TarMember {
-            name: format!("{number}"),
-            content: Pattern::new(number, bytes),
+        let build_member = |(image_number, image_bytes)| TarMember {
+            name: format!("{image_number}"),
+            content: Pattern::new(image_number, image_bytes),
         };
         (7..).zip(image_sizes).map(build_member).collect()
     }

@@ -83,12 +83,12 @@ pub(super) async fn run_tenants(
         let Some(tenant) = tenant_stats.get_mut(usize::from(tenant_index)) else {
             continue;
         };
-        let totals = if job == WorkerJob::ReadImages {
+        let tenant_totals = if job == WorkerJob::ReadImages {
             &mut tenant.image_request_stats
         } else {
             &mut tenant.other_request_stats
         };
-        totals.merge(&stats)?;
+        tenant_totals.merge(&stats)?;
     }
     Ok(tenant_stats)
 }

@@ -211,11 +211,11 @@ pub fn search_for_bugs(arguments: &BugsArguments) -> Result<bool> {
     };
     let run_worker = |cpu_index| {
         cpus.pin_current_thread(cpu_index);
-        let mut are_all_found = true;
+        let mut are_all_detected = true;
         while let Some(scenario) = next_scenario() {
             let started_at = Instant::now();
             let detection_report = find_failing_seed(scenario, arguments.seeds)?;
-            are_all_found &= detection_report.is_some();
+            are_all_detected &= detection_report.is_some();
             let result_line = detection_report.unwrap_or_else(|| {
                 format!(
                     "NOT FOUND: the planted bug was not detected with {} seeds; options: {}",
@@ -228,7 +228,7 @@ pub fn search_for_bugs(arguments: &BugsArguments) -> Result<bool> {
                 started_at.elapsed().as_secs()
             );
         }
-        Ok(are_all_found)
+        Ok(are_all_detected)
     };
     std::thread::scope(|scope| {
         let run_worker = &run_worker;
@@ -243,7 +243,7 @@ pub fn search_for_bugs(arguments: &BugsArguments) -> Result<bool> {
         let worker_results: Vec<bool> = join_results.collect::<Result<_>>()?;
         Ok(worker_results
             .into_iter()
-            .all(|are_all_found| are_all_found))
+            .all(|are_all_detected| are_all_detected))
     })
 }
 

@@ -212,12 +212,12 @@ impl Cluster {
     /// Returns the machine's directory. A storage node's directory name must start with `node-`,
     /// because the disk check at the end of a run finds the nodes by that prefix.
     pub fn machine_dir(&self, machine: MachineId) -> String {
-        let role = match self.role(machine) {
+        let role_name = match self.role(machine) {
             Role::Meta => "meta",
             Role::Node => "node",
             Role::Gateway => "gateway",
         };
-        format!("/{role}-{machine}")
+        format!("/{role_name}-{machine}")
     }
 
     fn config_path(&self, machine: MachineId) -> PathBuf {

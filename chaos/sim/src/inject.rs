@@ -120,9 +120,9 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
             faults::set_extra_latency(machine, 0);
         }
         SimFaultKind::Late => {
-            faults::set_tcp_segments_delayed(machine, true);
+            faults::set_long_tcp_delays(machine, true);
             sleep(fault.duration).await;
-            faults::set_tcp_segments_delayed(machine, false);
+            faults::set_long_tcp_delays(machine, false);
         }
         SimFaultKind::Reset => {
             let (deadline, reset_interval) = (

@@ -146,7 +146,9 @@ pub struct Fault {
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let possible_value = self.kind.to_possible_value();
-        let kind_name = possible_value.as_ref().map_or("", |kind| kind.get_name());
+        let kind_name = possible_value
+            .as_ref()
+            .map_or("", |possible_value| possible_value.get_name());
         let (start_seconds, duration_seconds) =
             (self.start_offset.as_secs_f64(), self.duration.as_secs_f64());
         write!(
@@ -187,7 +189,7 @@ impl FromStr for FaultSpec {
             match fault_text.split_once('@') {
                 None => spec.random_kinds.push(parse_kind(fault_text)?),
                 Some((kind_name, machine_and_times)) => {
-                    let fault = parse_fault(parse_kind(kind_name)?, machine_and_times);
+                    let fault = parse_explicit_fault(parse_kind(kind_name)?, machine_and_times);
                     spec.explicit_faults.push(fault.ok_or_else(|| {
                         format!(
                             "invalid fault {fault_text:?}: expected KIND@MACHINE:START+DURATION with times in \
@@ -207,7 +209,7 @@ fn parse_kind(name: &str) -> Result<SimFaultKind, String> {
             .iter()
             .filter_map(ValueEnum::to_possible_value);
         let known_kind_names: Vec<String> = possible_values
-            .map(|kind| kind.get_name().to_owned())
+            .map(|possible_value| possible_value.get_name().to_owned())
             .collect();
         format!(
             "unknown fault kind {name:?}: expected {}, or none",
@@ -216,7 +218,7 @@ fn parse_kind(name: &str) -> Result<SimFaultKind, String> {
     })
 }
 
-fn parse_fault(kind: SimFaultKind, machine_and_times: &str) -> Option<Fault> {
+fn parse_explicit_fault(kind: SimFaultKind, machine_and_times: &str) -> Option<Fault> {
     let (machine_text, times) = machine_and_times.split_once(':')?;
     let (start_text, duration_text) = times.split_once('+')?;
     let parse_millis = |text: &str| text.parse().ok().map(Duration::from_millis);
@@ -328,7 +330,7 @@ fn is_within_budget(
         .filter(|fault| cluster.role(fault.machine) == role)
         .map(|fault| fault.machine)
         .collect();
-    let data_loss_nodes: BTreeSet<MachineId> = planned_faults
+    let data_loss_machines: BTreeSet<MachineId> = planned_faults
         .iter()
         .chain([new_fault])
         .filter(|fault| fault.kind.loses_data())
@@ -340,25 +342,28 @@ fn is_within_budget(
     }) {
         return false;
     }
-    let is_small = is_small_cluster(cluster.machines_with_role(Role::Node).count());
+    let is_cluster_small = is_small_cluster(cluster.machines_with_role(Role::Node).count());
     // Some faults displace shards: the shards are written to substitute nodes instead of their
     // assigned ones. In a small cluster, a substitute may then hold more shards of a stripe than
     // the stripe can afford to lose. So allow no data loss after such a fault.
     let may_displace_shards = |fault: &Fault| {
         cluster.role(fault.machine) != Role::Meta || fault.kind == SimFaultKind::Blackout
     };
-    if is_small && new_fault.kind.loses_data() && planned_faults.iter().any(may_displace_shards) {
+    if is_cluster_small
+        && new_fault.kind.loses_data()
+        && planned_faults.iter().any(may_displace_shards)
+    {
         return false;
     }
     // For the same reason, allow no fault that displaces shards while a node is losing data.
-    let is_losing_data = planned_faults
+    let is_node_losing_data = planned_faults
         .iter()
         .any(|fault| fault.kind.loses_data() && overlaps_new_fault(&fault));
-    if is_small && is_losing_data && may_displace_shards(new_fault) {
+    if is_cluster_small && is_node_losing_data && may_displace_shards(new_fault) {
         return false;
     }
     let max_faulty_machines = match role {
-        Role::Node if is_small => 1,
+        Role::Node if is_cluster_small => 1,
         Role::Node => FAULTY_NODES_MAX,
         // With a single replica or a single gateway, the limit computed here is 0. The `max(1)`
         // below still lets that one machine fail. The cluster is then unavailable until the machine
@@ -368,7 +373,7 @@ fn is_within_budget(
     };
     !affected_machines.contains(&new_fault.machine)
         && affected_machines.len() < max_faulty_machines.max(1)
-        && data_loss_nodes.len() <= DATA_LOSS_NODES_MAX
+        && data_loss_machines.len() <= DATA_LOSS_NODES_MAX
 }
 
 fn pick_random<T: Copy>(rng: &mut Random, choices: &[T]) -> Option<T> {

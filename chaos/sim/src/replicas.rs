@@ -23,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Time allowed for a replica to notice an injected panic, exit and be restarted.
 pub const PANIC_RESTART_TIME: Duration = Duration::from_secs(2);
 
-fn data_directory(cluster: &Cluster, machine: MachineId) -> PathBuf {
+fn replica_data_dir(cluster: &Cluster, machine: MachineId) -> PathBuf {
     Path::new(&cluster.machine_dir(machine)).join("data")
 }
 
@@ -34,7 +34,7 @@ pub async fn roll_back_replica(
     machine: MachineId,
     snapshot_age: Duration,
 ) -> Result<()> {
-    let data_dir = data_directory(cluster, machine);
+    let data_dir = replica_data_dir(cluster, machine);
     let snapshot_dir = data_dir.with_extension("snapshot");
     faults::set_frozen(machine, true);
     let copy_result = copy_durably(&data_dir, &snapshot_dir);
@@ -79,7 +79,7 @@ fn copy_durably(source_path: &Path, destination_path: &Path) -> io::Result<()> {
 /// Makes a replica's Raft core tasks panic, by creating `RAFT_PANIC_FILE` in its data directory.
 /// The replica should then exit, and its supervisor should restart it.
 pub async fn panic_raft_cores(cluster: &Cluster, machine: MachineId) -> Result<()> {
-    File::create(data_directory(cluster, machine).join(RAFT_PANIC_FILE))?;
+    File::create(replica_data_dir(cluster, machine).join(RAFT_PANIC_FILE))?;
     sleep(PANIC_RESTART_TIME).await;
     Ok(())
 }

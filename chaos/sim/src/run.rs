@@ -27,7 +27,7 @@ use tenfour_chaos::checks::{self, Violation};
 use tenfour_chaos::load::direct::DirectReader;
 use tenfour_chaos::load::endpoint::{BUCKET, Endpoint};
 use tenfour_chaos::load::expiry;
-use tenfour_chaos::load::history::Record;
+use tenfour_chaos::load::history::OperationRecord;
 use tenfour_chaos::load::permissions;
 use tenfour_chaos::load::sent::VersionRegistry;
 use tenfour_chaos::load::sharing;
@@ -60,7 +60,7 @@ pub struct RunOptions {
 
 pub struct RunResult {
     /// The operations as observed by the clients.
-    pub history: Vec<Record>,
+    pub history: Vec<OperationRecord>,
     /// The faults that were injected.
     pub faults: Vec<Fault>,
     pub violations: Vec<Violation>,
@@ -95,10 +95,10 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     .await?;
     let cluster = Rc::new(cluster);
     let server_exits = Rc::new(RefCell::new(Vec::new()));
-    let (supervised_cluster, supervisor_exits) = (Rc::clone(&cluster), Rc::clone(&server_exits));
+    let (supervised_cluster, supervisor_exit_log) = (Rc::clone(&cluster), Rc::clone(&server_exits));
     tokio::task::spawn_local(async move {
         supervised_cluster
-            .restart_exited_servers(&supervisor_exits)
+            .restart_exited_servers(&supervisor_exit_log)
             .await;
     });
     let endpoints = open_endpoints(&cluster, options.use_versioned_bucket).await?;
@@ -275,7 +275,7 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
         panics
             .into_iter()
             .chain(exit_messages)
-            .map(|text| Violation::new("I9", text)),
+            .map(|description| Violation::new("I9", description)),
     );
     Ok(RunResult {
         history,

@@ -13,7 +13,7 @@ use std::fs::File;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
-use tenfour_chaos::load::history::{Outcome as OperationOutcome, Record};
+use tenfour_chaos::load::history::{OperationRecord, Outcome as OperationOutcome};
 use tenfour_types::bugs::ENV_VAR;
 
 /// Prefix of the child's output line that holds the digest of all simulated system calls. The
@@ -23,7 +23,7 @@ const DIGEST_PREFIX: &str = "digest ";
 /// A run that exceeds the limit is considered stuck.
 const CPU_TIME_BASE_AND_LOAD_FACTOR: (Duration, u32) = (Duration::from_secs(60), 60);
 /// Maximum number of operations that are printed from the history of one key.
-const PRINTED_RECORDS_MAX: usize = 40;
+const PRINTED_OPERATIONS_MAX: usize = 40;
 
 /// The parent's handle to the process that runs a seed.
 pub struct SeedProcess {
@@ -102,10 +102,12 @@ impl SeedProcess {
     pub fn wait(self) -> Result<SeedOutcome> {
         let output = self.child.wait_with_output()?;
         let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
-        let digest = stdout
+        let syscall_digest = stdout
             .lines()
             .find_map(|line| line.strip_prefix(DIGEST_PREFIX));
-        let (Some(digest), Some(exit_code @ 0..=1)) = (digest, output.status.code()) else {
+        let (Some(syscall_digest), Some(exit_code @ 0..=1)) =
+            (syscall_digest, output.status.code())
+        else {
             let stderr = String::from_utf8_lossy(&output.stderr);
             bail!(
                 "seed {} failed to run ({}): {}{}",
@@ -122,7 +124,7 @@ impl SeedProcess {
             .join("\n");
         Ok(SeedOutcome {
             report,
-            syscall_digest: digest.to_owned(),
+            syscall_digest: syscall_digest.to_owned(),
             passed: exit_code == 0,
         })
     }
@@ -159,9 +161,9 @@ pub fn run_in_process(arguments: &Arguments) -> Result<bool> {
     aws_lc_rs::rand::fill(&mut [0]).context("failed to seed AWS-LC")?;
     kernel::init(seed).map_err(anyhow::Error::msg)?;
     let result = run_seed(seed, &options);
-    let (simulated_duration, syscall_count, digest) = kernel::finish();
+    let (simulated_duration, syscall_count, syscall_digest) = kernel::finish();
     let result = result?;
-    println!("{DIGEST_PREFIX}{syscall_count} system calls, {digest:016x}");
+    println!("{DIGEST_PREFIX}{syscall_count} system calls, {syscall_digest:016x}");
     print!(
         "{}",
         format_summary(seed, &result, simulated_duration, arguments)
@@ -206,7 +208,7 @@ fn format_summary(
     for fault in &result.faults {
         let _ = writeln!(summary, "  fault: {fault}");
     }
-    let mut records_by_key: BTreeMap<&str, Vec<&Record>> = BTreeMap::new();
+    let mut records_by_key: BTreeMap<&str, Vec<&OperationRecord>> = BTreeMap::new();
     for record in &result.history {
         records_by_key.entry(&record.key).or_default().push(record);
     }
@@ -229,7 +231,8 @@ fn format_summary(
             .filter(|record| record.start_us <= violation.at)
             .collect();
         earlier_records.sort_by_key(|record| record.start_us);
-        for record in &earlier_records[earlier_records.len().saturating_sub(PRINTED_RECORDS_MAX)..]
+        for record in
+            &earlier_records[earlier_records.len().saturating_sub(PRINTED_OPERATIONS_MAX)..]
         {
             let (start_us, end_us, client_id, endpoint) = (
                 record.start_us,

@@ -12,10 +12,10 @@
 use crate::checks::Violation;
 use crate::faults::InjectedFault;
 use crate::load::endpoint::Endpoint;
-use crate::load::history::{Action, Condition, Outcome, Record};
+use crate::load::history::{Action, Condition, OperationRecord, Outcome};
 use crate::load::value::Value;
 use crate::load::versioned;
-use crate::load::workload::{HistoryRecorder, WorkloadClient, keys};
+use crate::load::workload::{HistoryRecorder, WorkloadClient, unversioned_keys};
 use crate::schedule::FaultKind;
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -46,22 +46,27 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Finds the failed requests that no fault explains. If there are any, returns one violation with
 /// their number and a description of the first failure.
-pub fn check_availability(history: &[Record], faults: &[InjectedFault]) -> Option<Violation> {
-    let is_failure = |record: &&Record| {
+pub fn check_availability(
+    history: &[OperationRecord],
+    faults: &[InjectedFault],
+) -> Option<Violation> {
+    let is_failure = |record: &&OperationRecord| {
         record.client < FIRST_EXEMPT_CLIENT_ID
             && !matches!(record.action, Action::Expire(_))
             && matches!(record.outcome, Outcome::Failed(_) | Outcome::Unknown(_))
     };
-    let failures: Vec<&Record> = history
+    let unexplained_failures: Vec<&OperationRecord> = history
         .iter()
         .filter(is_failure)
         .filter(|record| !is_explained_by_fault(record, faults))
         .collect();
-    let first_failure = failures.iter().min_by_key(|record| record.start_us)?;
+    let first_failure = unexplained_failures
+        .iter()
+        .min_by_key(|record| record.start_us)?;
     let text = format!(
         "{} requests to healthy gateways failed; the first was {} {} via endpoint {}, with \
          outcome {:?}",
-        failures.len(),
+        unexplained_failures.len(),
         first_failure.action.kind_name(),
         first_failure.key,
         first_failure.endpoint,
@@ -74,7 +79,7 @@ pub fn check_availability(history: &[Record], faults: &[InjectedFault]) -> Optio
     })
 }
 
-fn is_explained_by_fault(record: &Record, faults: &[InjectedFault]) -> bool {
+fn is_explained_by_fault(record: &OperationRecord, faults: &[InjectedFault]) -> bool {
     is_gateway_faulted(record, faults)
         || overlaps_fault_or_recovery(
             record,
@@ -84,7 +89,7 @@ fn is_explained_by_fault(record: &Record, faults: &[InjectedFault]) -> bool {
 
 /// Whether a fault hit the request's gateway, and the gateway may not have recovered by the time of
 /// the request.
-pub fn is_gateway_faulted(record: &Record, faults: &[InjectedFault]) -> bool {
+pub fn is_gateway_faulted(record: &OperationRecord, faults: &[InjectedFault]) -> bool {
     let gateway_name = record.endpoint.split(' ').next().unwrap_or_default();
     overlaps_fault_or_recovery(
         record,
@@ -94,7 +99,7 @@ pub fn is_gateway_faulted(record: &Record, faults: &[InjectedFault]) -> bool {
 
 /// Whether the request overlaps one of these faults or its recovery period.
 fn overlaps_fault_or_recovery<'a>(
-    record: &Record,
+    record: &OperationRecord,
     faults: impl Iterator<Item = &'a InjectedFault>,
 ) -> bool {
     faults.filter(|fault| fault.was_injected).any(|fault| {
@@ -123,11 +128,15 @@ pub async fn verify_all_data_readable(
             history_recorder.clone(),
             seed,
         );
-        let gets = keys().into_iter().map(|key| (key, Action::Get));
+        let get_actions = unversioned_keys().into_iter().map(|key| (key, Action::Get));
         let mut pending_reads: VecDeque<(String, Action)> =
-            gets.chain([(String::new(), Action::List)]).collect();
+            get_actions.chain([(String::new(), Action::List)]).collect();
         if endpoint.versioned_bucket.is_some() {
-            pending_reads.extend(versioned::keys().into_iter().map(|key| (key, Action::Get)));
+            pending_reads.extend(
+                versioned::versioned_keys()
+                    .into_iter()
+                    .map(|key| (key, Action::Get)),
+            );
             pending_reads.extend(
                 [Action::ListLatest, Action::ListVersions].map(|action| (String::new(), action)),
             );
@@ -168,14 +177,16 @@ pub async fn verify_endpoints_accept_writes(
 ) -> Vec<Violation> {
     let mut violations = Vec::new();
     let pass_deadline = Instant::now() + RECOVERY_TIMEOUT;
-    for ((endpoint_index, endpoint), key) in (0..).zip(endpoints).zip(keys().iter().cycle()) {
+    for ((endpoint_index, endpoint), key) in
+        (0..).zip(endpoints).zip(unversioned_keys().iter().cycle())
+    {
         let mut writer = WorkloadClient::new(
             FIRST_WRITER_ID + endpoint_index,
             endpoint.clone(),
             history_recorder.clone(),
             seed,
         );
-        let make_put = |writer: &mut WorkloadClient| writer.small_put_action(Condition::None);
+        let make_put = |writer: &mut WorkloadClient| writer.new_small_put_action(Condition::None);
         violations.extend(
             retry_until_deadline(
                 &mut writer,
@@ -223,7 +234,7 @@ mod tests {
 
     #[test]
     fn failure_is_tolerated_only_during_gateway_fault_or_outage() {
-        let failed_record = |endpoint_name: &str, start_us| Record {
+        let failed_record = |endpoint_name: &str, start_us| OperationRecord {
             client: 1,
             endpoint: endpoint_name.to_owned(),
             key: "k".to_owned(),
@@ -268,7 +279,7 @@ mod tests {
             2_000_000,
             injected_fault(FaultKind::KillMany, "node-01")
         ));
-        let exempt_client_record = Record {
+        let exempt_client_record = OperationRecord {
             client: 2000,
             ..failed_record("gateway-1 http", 1)
         };
@@ -288,7 +299,7 @@ mod tests {
             .unwrap();
         let mut writer =
             WorkloadClient::new(FIRST_WRITER_ID, endpoint, HistoryRecorder::default(), 1);
-        let make_put = |writer: &mut WorkloadClient| writer.small_put_action(Condition::None);
+        let make_put = |writer: &mut WorkloadClient| writer.new_small_put_action(Condition::None);
         let violation = retry_until_deadline(&mut writer, "hot/0", make_put, Instant::now())
             .await
             .unwrap_err();

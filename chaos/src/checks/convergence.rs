@@ -167,7 +167,7 @@ async fn describe_pending_release(metadata: &Metadata) -> Result<Option<String>>
             is_releasable,
         })) = response.response
         {
-            let blocker = if is_releasable {
+            let waiting_for = if is_releasable {
                 "the next Watermark command"
             } else {
                 "reads in progress"
@@ -175,7 +175,7 @@ async fn describe_pending_release(metadata: &Metadata) -> Result<Option<String>>
             let applied_index = response.applied_index;
             return Ok(Some(format!(
                 "{group_id} has not released the data that was overwritten or deleted at log index \
-                 {replaced_log_index} for garbage collection (waiting for {blocker}; applied \
+                 {replaced_log_index} for garbage collection (waiting for {waiting_for}; applied \
                  index {applied_index})"
             )));
         }
@@ -204,10 +204,10 @@ pub async fn wait_for_convergence(
 ) -> Result<ConvergenceReport> {
     let gateway =
         start_internal_gateway(&read_local_cluster_section(&cluster.dir)?, Fabric::Auto).await?;
-    let convergence =
+    let convergence_report =
         wait_for_convergence_via(&gateway, META_REPLICA_COUNT as usize, timeout, wait_for_gc).await;
     gateway.shutdown().await;
-    Ok(convergence)
+    Ok(convergence_report)
 }
 
 /// Waits until every stripe has all its shards intact on their assigned disks. Returns the elapsed

@@ -277,11 +277,11 @@ fn parse_segment_records(
     superblock: &Superblock,
     records_by_sequence: &mut BTreeMap<u64, SegmentRecord>,
 ) {
-    let headers = [0, BLOCK_BYTES]
+    let segment_headers = [0, BLOCK_BYTES]
         .into_iter()
         .filter_map(|offset| SegmentHeader::from_bytes(segment_contents.get(offset..)?));
     let headers_of_this_disk =
-        headers.filter(|header| header.disk_generation == superblock.disk_generation);
+        segment_headers.filter(|header| header.disk_generation == superblock.disk_generation);
     let Some(segment_header) = headers_of_this_disk.max_by_key(|header| header.order) else {
         return;
     };
@@ -335,7 +335,7 @@ fn is_payload_intact(shard_header: &ShardHeader, raw_record: &[u8]) -> bool {
         shard_header.read_block_crcs(raw_record),
         raw_record.get(payload_start..payload_start + payload_len),
     ) {
-        (Ok(checksums), Some(payload)) => verify_blocks(payload, 0, &checksums).is_ok(),
+        (Ok(block_crcs), Some(payload)) => verify_blocks(payload, 0, &block_crcs).is_ok(),
         _ => false,
     }
 }

@@ -53,9 +53,9 @@ pub struct HandleReport {
 impl HandleReport {
     /// Returns the violations. In a run without faults, failed operations are violations too.
     pub fn into_violations(mut self, had_faults: bool) -> Vec<Violation> {
-        let failures = self.operation_errors.into_iter().filter(|_| !had_faults);
+        let unexcused_errors = self.operation_errors.into_iter().filter(|_| !had_faults);
         let to_violation = |error| Violation::new("I7", format!("handle workload: {error}"));
-        self.violations.extend(failures.map(to_violation));
+        self.violations.extend(unexcused_errors.map(to_violation));
         self.violations
     }
 }
@@ -232,18 +232,22 @@ impl HandleHolder<'_> {
     }
 
     async fn verify_read(&mut self, handle: &ObjectHandle, value: Value) -> Result<()> {
-        let start = self.rng.random_range(0..value.object_bytes());
-        let end = self.rng.random_range(start + 1..=value.object_bytes());
+        let start_offset = self.rng.random_range(0..value.object_bytes());
+        let end_offset = self
+            .rng
+            .random_range(start_offset + 1..=value.object_bytes());
         let validation_failures_before = handle.validation_failures();
         let data = if self.rng.random_bool(0.5) {
-            handle.view(start..end).await?.to_vec()
+            handle.view(start_offset..end_offset).await?.to_vec()
         } else {
-            let mut data = vec![0; (end - start) as usize];
-            let bytes_read = handle.read_at(start, &mut data).await?;
+            let mut data = vec![0; (end_offset - start_offset) as usize];
+            let bytes_read = handle.read_at(start_offset, &mut data).await?;
             data.truncate(bytes_read);
             data
         };
-        if data.len() as u64 != end - start || !value.pattern().matches(start, &data) {
+        if data.len() as u64 != end_offset - start_offset
+            || !value.pattern().matches(start_offset, &data)
+        {
             self.add_violation("I3", handle, "returned bytes of another version");
         }
         // The client validates the data that it reads from the gateway's memory, and silently

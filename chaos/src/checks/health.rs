@@ -18,7 +18,7 @@ use crate::checks::availability::{FIRST_EXEMPT_CLIENT_ID, RECOVERY_TIMEOUT, is_g
 use crate::checks::convergence::{self, StripeTable};
 use crate::cluster::{Cluster, META_REPLICA_COUNT};
 use crate::faults::InjectedFault;
-use crate::load::history::{Action, Outcome, Record};
+use crate::load::history::{Action, OperationRecord, Outcome};
 use crate::load::workload::HistoryRecorder;
 use anyhow::{Context, Result, bail};
 use rand::SeedableRng;
@@ -100,9 +100,9 @@ impl FailureTolerance {
             !map.is_lost(*disk_id)
                 && map
                     .node_of(*disk_id)
-                    .is_some_and(|node| !down_node_ids.contains(&node))
+                    .is_some_and(|node_id| !down_node_ids.contains(&node_id))
         };
-        let mut bound = Self {
+        let mut upper_bound = Self {
             node_failures: Some(PARITY_SHARDS),
             disk_failures: Some(PARITY_SHARDS),
             replica_failures: tolerated_replica_failures,
@@ -116,24 +116,24 @@ impl FailureTolerance {
             let disks_per_shard: Vec<Vec<DiskId>> = available_disks_per_shard
                 .filter(|disk_ids: &Vec<DiskId>| !disk_ids.is_empty())
                 .collect();
-            bound.node_failures = bound.node_failures.min(tolerated_losses(
+            upper_bound.node_failures = upper_bound.node_failures.min(tolerated_losses(
                 &disks_per_shard,
                 row.shape(),
                 |disk_id| map.node_of(disk_id),
             ));
-            bound.disk_failures = bound.disk_failures.min(tolerated_losses(
+            upper_bound.disk_failures = upper_bound.disk_failures.min(tolerated_losses(
                 &disks_per_shard,
                 row.shape(),
                 |disk_id| disk_id,
             ));
         }
-        bound
+        upper_bound
     }
 
-    fn exceeds_in_any_kind(self, bound: Self) -> bool {
-        self.node_failures > bound.node_failures
-            || self.disk_failures > bound.disk_failures
-            || self.replica_failures > bound.replica_failures
+    fn exceeds_in_any_kind(self, upper_bound: Self) -> bool {
+        self.node_failures > upper_bound.node_failures
+            || self.disk_failures > upper_bound.disk_failures
+            || self.replica_failures > upper_bound.replica_failures
     }
 }
 
@@ -289,7 +289,7 @@ fn list_down_processes(cluster: &Cluster) -> BTreeSet<(String, String)> {
 /// tolerance, and the first write outage during which the report said `ok`.
 pub fn check_health_samples(
     samples: &[HealthSample],
-    history: &[Record],
+    history: &[OperationRecord],
     faults: &[InjectedFault],
 ) -> Vec<Violation> {
     let is_overstated_throughout = |window: &&[HealthSample]| {
@@ -319,11 +319,11 @@ pub fn check_health_samples(
                 at: *first_start_us,
             }
         });
-    let mut healthy_periods = samples.split(|sample| !sample.is_ok);
-    let outage_violation = healthy_periods.find_map(|healthy_samples| {
+    let mut ok_periods = samples.split(|sample| !sample.is_ok);
+    let outage_violation = ok_periods.find_map(|ok_samples| {
         find_outage(
-            healthy_samples.first()?.ended_us,
-            healthy_samples.last()?.started_us,
+            ok_samples.first()?.ended_us,
+            ok_samples.last()?.started_us,
             history,
             faults,
         )
@@ -339,26 +339,26 @@ pub fn check_health_samples(
 fn find_outage(
     start_us: u64,
     end_us: u64,
-    history: &[Record],
+    history: &[OperationRecord],
     faults: &[InjectedFault],
 ) -> Option<Violation> {
-    let is_workload_put = |record: &&Record| {
+    let is_workload_put = |record: &&OperationRecord| {
         matches!(record.action, Action::Put { .. }) && record.client < FIRST_EXEMPT_CLIENT_ID
     };
-    let mut puts: Vec<&Record> = history
+    let mut puts: Vec<&OperationRecord> = history
         .iter()
         .filter(is_workload_put)
         .filter(|put| put.end_us <= end_us)
         .collect();
     puts.sort_by_key(|put| put.end_us);
-    let is_unexplained_failure = |put: &Record| {
+    let is_unexplained_failure = |put: &OperationRecord| {
         matches!(put.outcome, Outcome::Failed(_) | Outcome::Unknown(_))
             && put.start_us >= start_us
             && !is_gateway_faulted(put, faults)
     };
     puts.split(|put| put.outcome == Outcome::Done)
         .find_map(|failure_streak| {
-            let failed_puts: Vec<&&Record> = failure_streak
+            let failed_puts: Vec<&&OperationRecord> = failure_streak
                 .iter()
                 .filter(|put| is_unexplained_failure(put))
                 .collect();
@@ -389,11 +389,12 @@ pub async fn verify_claimed_tolerance(
     seed: u64,
 ) -> Result<Vec<String>> {
     let (node_count, replica_count) = wait_for_claimed_tolerance(metadata).await?;
-    let (pids, mut rng) = (cluster.running_pids(), StdRng::seed_from_u64(seed ^ 0xd211));
+    let (pids_by_name, mut rng) = (cluster.running_pids(), StdRng::seed_from_u64(seed ^ 0xd211));
     let mut victims = Vec::new();
     for (name_prefix, count) in [("node-", node_count), ("meta-", replica_count)] {
         victims.extend(
-            pids.iter()
+            pids_by_name
+                .iter()
                 .filter(|(name, _)| name.starts_with(name_prefix))
                 .sample(&mut rng, count),
         );

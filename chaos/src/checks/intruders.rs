@@ -10,10 +10,10 @@
 use crate::checks::Violation;
 use crate::cluster::ROOT_CREDENTIALS;
 use crate::load::endpoint::BUCKET;
-use crate::load::history::{Action, Condition, Outcome, Record};
+use crate::load::history::{Action, Condition, OperationRecord, Outcome};
 use crate::load::sent::VersionRegistry;
 use crate::load::value::Value;
-use crate::load::workload::{HistoryRecorder, keys};
+use crate::load::workload::{HistoryRecorder, unversioned_keys};
 use anyhow::{Context, Result};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -118,7 +118,10 @@ impl Intruder {
     }
 
     fn random_key(&mut self) -> String {
-        keys().choose(&mut self.rng).cloned().unwrap_or_default()
+        unversioned_keys()
+            .choose(&mut self.rng)
+            .cloned()
+            .unwrap_or_default()
     }
 
     /// Sends a request to a URL presigned with `secret_key`, and checks that it is denied. The
@@ -223,7 +226,7 @@ impl Intruder {
             timeout(REQUEST_TIMEOUT, request_future).await,
             Ok(Ok(()))
         ));
-        self.history_recorder.add(Record {
+        self.history_recorder.add(OperationRecord {
             client: self.client_id,
             endpoint: "a broken connection".to_owned(),
             key,
@@ -247,11 +250,11 @@ async fn send_request_head(method: &str, url: &str, content_length: u64) -> Resu
         .context("the presigned URL is not a plain HTTP URL")?;
     let mut stream = TcpStream::connect(host).await?;
     stream.set_nodelay(true)?;
-    let head = format!(
+    let request_head = format!(
         "{method} /{path} HTTP/1.1\r\nhost: {host}\r\ncontent-length: {content_length}\r\nconnection: \
          close\r\n\r\n"
     );
-    stream.write_all(head.as_bytes()).await?;
+    stream.write_all(request_head.as_bytes()).await?;
     Ok(stream)
 }
 

@@ -16,15 +16,15 @@ use crate::checks::versions::{
     is_certainly_removed, is_unanswered_forbidden_removal, latest_effect_time_us,
     may_have_been_removed,
 };
-use crate::load::history::{Action, Outcome, Record};
+use crate::load::history::{Action, OperationRecord, Outcome};
 use crate::load::value::Value;
 use crate::load::versioned::is_versioned_key;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Checks every listing in a history of client operations. Returns a description of each problem,
 /// together with the record of the faulty listing.
-pub fn check_listings(history: &[Record]) -> Vec<(String, Record)> {
-    let mut writes_by_key: BTreeMap<&str, Vec<&Record>> = BTreeMap::new();
+pub fn check_listings(history: &[OperationRecord]) -> Vec<(String, OperationRecord)> {
+    let mut writes_by_key: BTreeMap<&str, Vec<&OperationRecord>> = BTreeMap::new();
     for record in history
         .iter()
         .filter(|record| is_possibly_applied_write(record))
@@ -60,15 +60,15 @@ pub fn check_listings(history: &[Record]) -> Vec<(String, Record)> {
     problems
 }
 
-fn is_possibly_applied_write(record: &Record) -> bool {
+fn is_possibly_applied_write(record: &OperationRecord) -> bool {
     let may_have_succeeded = matches!(record.outcome, Outcome::Done | Outcome::Unknown(_));
     record.action.is_write() && may_have_succeeded && !is_unanswered_forbidden_removal(record)
 }
 
 /// Checks a key that the listing omits. `writes` are the writes to that key. Returns a description
 /// of the problem if they prove that the key should have been listed.
-fn check_unlisted_key(writes: &[&Record], listing: &Record) -> Option<String> {
-    let is_surviving_earlier_put = |put: &&&Record| match put.action {
+fn check_unlisted_key(writes: &[&OperationRecord], listing: &OperationRecord) -> Option<String> {
+    let is_surviving_earlier_put = |put: &&&OperationRecord| match put.action {
         Action::Put { value, .. } => {
             latest_effect_time_us(put) < listing.start_us
                 && !may_have_been_removed(writes, value, listing)
@@ -79,7 +79,7 @@ fn check_unlisted_key(writes: &[&Record], listing: &Record) -> Option<String> {
         .iter()
         .filter(is_surviving_earlier_put)
         .max_by_key(|put| put.start_us)?;
-    let may_delete_latest_put = |write: &&Record| match write.action {
+    let may_delete_latest_put = |write: &&OperationRecord| match write.action {
         Action::Delete => true,
         Action::Expire(value) => latest_put.action.added_version() == Some(value),
         Action::Mark(delete_marker) => !is_certainly_removed(writes, delete_marker, listing),
@@ -97,8 +97,12 @@ fn check_unlisted_key(writes: &[&Record], listing: &Record) -> Option<String> {
 
 /// Checks a key that the listing contains. Returns a description of the problem if `listed_version`
 /// should not have been listed.
-fn check_listed_key(writes: &[&Record], listing: &Record, listed_version: Value) -> Option<String> {
-    let stores_listed_version = |write: &&&Record| matches!(write.action, Action::Put { value, .. } if value == listed_version);
+fn check_listed_key(
+    writes: &[&OperationRecord],
+    listing: &OperationRecord,
+    listed_version: Value,
+) -> Option<String> {
+    let stores_listed_version = |write: &&&OperationRecord| matches!(write.action, Action::Put { value, .. } if value == listed_version);
     let Some(put) = writes
         .iter()
         .find(stores_listed_version)
@@ -109,11 +113,11 @@ fn check_listed_key(writes: &[&Record], listing: &Record, listed_version: Value)
     if is_certainly_removed(writes, listed_version, listing) {
         return Some("is listed with a version that had been removed".to_owned());
     }
-    let supersedes_put = |write: &Record| match write.action.added_version() {
+    let supersedes_put = |write: &OperationRecord| match write.action.added_version() {
         Some(version) => !may_have_been_removed(writes, version, listing),
         None => write.action == Action::Delete,
     };
-    let is_between_put_and_listing = |write: &Record| {
+    let is_between_put_and_listing = |write: &OperationRecord| {
         write.start_us > latest_effect_time_us(put)
             && latest_effect_time_us(write) < listing.start_us
     };

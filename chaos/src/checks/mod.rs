@@ -15,13 +15,13 @@ pub mod versions;
 
 pub use crate::violation::Violation;
 
-use crate::load::history::{Outcome, Record};
+use crate::load::history::{OperationRecord, Outcome};
 use register::LinearizabilityVerdict;
 use std::collections::BTreeMap;
 
 /// Returns all violations in a history. The linearizability check gives up on a key whose
 /// operations have too many possible orders. That also counts as a violation.
-pub fn check(history: &[Record]) -> Vec<Violation> {
+pub fn check(history: &[OperationRecord]) -> Vec<Violation> {
     let mut violations = Vec::new();
     for record in history {
         if let Outcome::Wrong(problem) = &record.outcome {
@@ -38,8 +38,8 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
             });
         }
     }
-    let mut records_by_key: BTreeMap<&str, Vec<&Record>> = BTreeMap::new();
-    let is_key_operation = |record: &&Record| {
+    let mut records_by_key: BTreeMap<&str, Vec<&OperationRecord>> = BTreeMap::new();
+    let is_key_operation = |record: &&OperationRecord| {
         !record.key.is_empty() && !versions::is_unanswered_forbidden_removal(record)
     };
     for record in history.iter().filter(is_key_operation) {
@@ -52,7 +52,7 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
         ));
     }
     for (key, version, records) in versions::version_histories(history) {
-        let records: Vec<&Record> = records.iter().collect();
+        let records: Vec<&OperationRecord> = records.iter().collect();
         violations.extend(verdict_to_violation(
             &format!("{key}: {version:?}"),
             register::check_linearizability(&records),
@@ -60,10 +60,10 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
     }
     violations.extend(versions::check_removals_and_listings(history));
     violations.extend(permissions::check_permissions(history));
-    let listing_errors = listing::check_listings(history).into_iter();
-    violations.extend(listing_errors.map(|(text, record)| Violation {
+    let listing_problems = listing::check_listings(history).into_iter();
+    violations.extend(listing_problems.map(|(problem, record)| Violation {
         invariant: "I2",
-        text: format!("LIST via endpoint {}: {text}", record.endpoint),
+        text: format!("LIST via endpoint {}: {problem}", record.endpoint),
         at: record.end_us,
     }));
     violations

@@ -6,15 +6,17 @@
 //! seen any later change that was sent before it ended.
 
 use crate::checks::Violation;
-use crate::load::history::{Action, Outcome, Record};
+use crate::load::history::{Action, OperationRecord, Outcome};
 use std::collections::BTreeMap;
 
 /// Returns a violation for each request that was wrongly allowed or wrongly denied. The requests
 /// come from two test users. The "guest" in `load::permissions` is repeatedly enabled and disabled.
 /// The "visitor" in `load::sharing` gets access through a changing bucket policy.
-pub fn check_permissions(history: &[Record]) -> Vec<Violation> {
-    let mut changes_and_requests_by_bucket: BTreeMap<&str, (Vec<&Record>, Vec<&Record>)> =
-        BTreeMap::new();
+pub fn check_permissions(history: &[OperationRecord]) -> Vec<Violation> {
+    let mut changes_and_requests_by_bucket: BTreeMap<
+        &str,
+        (Vec<&OperationRecord>, Vec<&OperationRecord>),
+    > = BTreeMap::new();
     for record in history {
         match record.action {
             Action::Allow | Action::Forbid | Action::Share(_) => {
@@ -41,11 +43,11 @@ pub fn check_permissions(history: &[Record]) -> Vec<Violation> {
 }
 
 fn check_requests_against_changes(
-    mut permission_changes: Vec<&Record>,
-    requests: &[&Record],
+    mut permission_changes: Vec<&OperationRecord>,
+    requests: &[&OperationRecord],
 ) -> Vec<Violation> {
     permission_changes.sort_by_key(|change| change.start_us);
-    let is_acknowledged = |change: &&Record| change.outcome == Outcome::Done;
+    let is_acknowledged = |change: &&OperationRecord| change.outcome == Outcome::Done;
     // Ignore everything after the first change with an unknown outcome. That change may take effect
     // at any later time, or never, so the permission state after it cannot be determined.
     let acknowledged_count = permission_changes
@@ -55,7 +57,7 @@ fn check_requests_against_changes(
     let relevant_changes = permission_changes
         .get(..=acknowledged_count)
         .unwrap_or(&permission_changes);
-    let find_violation = |request: &&Record| {
+    let find_violation = |request: &&OperationRecord| {
         let last_acknowledged_index = relevant_changes
             .iter()
             .rposition(|change| is_acknowledged(change) && change.end_us < request.start_us)?;

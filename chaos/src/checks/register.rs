@@ -22,7 +22,7 @@
 //! Object contents are not checked here. The clients verify the bytes that they read, and record a
 //! version as observed only if its bytes are correct.
 
-use crate::load::history::{Action, Condition, Outcome, Record};
+use crate::load::history::{Action, Condition, OperationRecord, Outcome};
 use crate::load::value::Value;
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 
@@ -36,9 +36,9 @@ pub enum LinearizabilityVerdict {
     /// Some order explains all operations.
     Linearizable,
     /// No order explains this operation together with all earlier ones.
-    Violation(Box<Record>),
+    Violation(Box<OperationRecord>),
     /// The search gave up at this operation.
-    Undecided(Box<Record>),
+    Undecided(Box<OperationRecord>),
 }
 
 /// An operation's precondition and effect on the register.
@@ -57,7 +57,7 @@ enum RegisterEffect {
 
 struct RegisterOperation<'a> {
     effect: RegisterEffect,
-    record: &'a Record,
+    record: &'a OperationRecord,
     has_known_outcome: bool,
     /// For an operation with an unknown outcome, the index of the previous such operation with the
     /// same effect. That earlier operation must be applied first.
@@ -73,7 +73,7 @@ struct SearchState {
 
 /// Checks that the operations on one key are linearizable. `records` may be in any order. The
 /// object is initially absent.
-pub fn check_linearizability(records: &[&Record]) -> LinearizabilityVerdict {
+pub fn check_linearizability(records: &[&OperationRecord]) -> LinearizabilityVerdict {
     let operations = build_operations(records);
     let mut request_and_response_events: Vec<(u64, bool, usize)> = Vec::new();
     for (op_index, operation) in operations.iter().enumerate() {
@@ -84,14 +84,14 @@ pub fn check_linearizability(records: &[&Record]) -> LinearizabilityVerdict {
     }
     // At equal timestamps, requests sort before responses, so such operations count as concurrent.
     request_and_response_events.sort_unstable();
-    let (mut pending_ops, mut completed_ops) = (BTreeSet::new(), BTreeSet::new());
+    let (mut pending_op_indexes, mut completed_op_indexes) = (BTreeSet::new(), BTreeSet::new());
     let mut states = HashSet::from([SearchState {
         register_value: None,
         applied_op_indexes: BTreeSet::new(),
     }]);
     for (_, is_response, op_index) in request_and_response_events {
         if !is_response {
-            pending_ops.insert(op_index);
+            pending_op_indexes.insert(op_index);
             continue;
         }
         let current_record = || {
@@ -103,7 +103,7 @@ pub fn check_linearizability(records: &[&Record]) -> LinearizabilityVerdict {
         };
         let Some(next_states) = find_reachable_states(
             &operations,
-            (&pending_ops, &completed_ops),
+            (&pending_op_indexes, &completed_op_indexes),
             states,
             op_index,
         ) else {
@@ -112,14 +112,14 @@ pub fn check_linearizability(records: &[&Record]) -> LinearizabilityVerdict {
         if next_states.is_empty() {
             return LinearizabilityVerdict::Violation(current_record());
         }
-        pending_ops.remove(&op_index);
-        completed_ops.insert(op_index);
+        pending_op_indexes.remove(&op_index);
+        completed_op_indexes.insert(op_index);
         states = remove_dominated_states(next_states, &operations);
     }
     LinearizabilityVerdict::Linearizable
 }
 
-fn build_operations<'a>(records: &[&'a Record]) -> Vec<RegisterOperation<'a>> {
+fn build_operations<'a>(records: &[&'a OperationRecord]) -> Vec<RegisterOperation<'a>> {
     let mut observed_versions: HashSet<Value> = records
         .iter()
         .filter_map(|record| referenced_version(record))
@@ -141,7 +141,7 @@ fn build_operations<'a>(records: &[&'a Record]) -> Vec<RegisterOperation<'a>> {
     let has_removals = records
         .iter()
         .any(|record| record.action.removed_version().is_some());
-    let mut sorted_records: Vec<&Record> = records.to_vec();
+    let mut sorted_records: Vec<&OperationRecord> = records.to_vec();
     sorted_records.sort_by_key(|record| record.start_us);
     let mut last_unknown_op_by_effect: HashMap<RegisterEffect, usize> = HashMap::new();
     let mut operations = Vec::new();
@@ -173,7 +173,7 @@ fn build_operations<'a>(records: &[&'a Record]) -> Vec<RegisterOperation<'a>> {
 }
 
 /// Returns the version that an operation read, named in a precondition, or removed.
-fn referenced_version(record: &Record) -> Option<Value> {
+fn referenced_version(record: &OperationRecord) -> Option<Value> {
     match (&record.action, &record.outcome) {
         (_, Outcome::Observed(read_value)) => *read_value,
         (
@@ -215,7 +215,7 @@ fn merge_unobserved_versions(
 
 /// Returns a record's effect on the register, and whether its outcome is known. Returns `None` if
 /// the operation definitely had no effect, or is checked elsewhere.
-fn effect_of(record: &Record) -> Option<(RegisterEffect, bool)> {
+fn effect_of(record: &OperationRecord) -> Option<(RegisterEffect, bool)> {
     let write_effect = match record.action {
         Action::GetVersion(_) | Action::HeadVersion(_) => return None,
         Action::Put {
@@ -296,12 +296,12 @@ fn apply_effect(
 /// started.
 fn possible_newest_versions(
     operations: &[RegisterOperation<'_>],
-    completed_ops: &BTreeSet<usize>,
+    completed_op_indexes: &BTreeSet<usize>,
     applied_op_indexes: &BTreeSet<usize>,
     removed_version: Value,
 ) -> Vec<Option<Value>> {
     let applied_operations = || {
-        completed_ops
+        completed_op_indexes
             .iter()
             .chain(applied_op_indexes)
             .filter_map(|op_index| operations.get(*op_index))
@@ -349,7 +349,7 @@ fn possible_newest_versions(
 /// A state is skipped if a visited state dominates it, as defined at [`VisitedStates`].
 fn find_reachable_states(
     operations: &[RegisterOperation<'_>],
-    (pending_ops, completed_ops): (&BTreeSet<usize>, &BTreeSet<usize>),
+    (pending_op_indexes, completed_op_indexes): (&BTreeSet<usize>, &BTreeSet<usize>),
     states: HashSet<SearchState>,
     completing_op_index: usize,
 ) -> Option<Vec<SearchState>> {
@@ -375,7 +375,7 @@ fn find_reachable_states(
             result_states.push(search_state);
             continue;
         }
-        for &candidate_op_index in pending_ops {
+        for &candidate_op_index in pending_op_indexes {
             let Some(operation) = operations.get(candidate_op_index) else {
                 continue;
             };
@@ -393,7 +393,7 @@ fn find_reachable_states(
             let newest_versions_without = |removed_version| {
                 possible_newest_versions(
                     operations,
-                    completed_ops,
+                    completed_op_indexes,
                     &search_state.applied_op_indexes,
                     removed_version,
                 )
@@ -403,11 +403,11 @@ fn find_reachable_states(
                 search_state.register_value,
                 newest_versions_without,
             ) {
-                let mut next_applied_ops = search_state.applied_op_indexes.clone();
-                next_applied_ops.insert(candidate_op_index);
+                let mut next_applied_op_indexes = search_state.applied_op_indexes.clone();
+                next_applied_op_indexes.insert(candidate_op_index);
                 let next_state = SearchState {
                     register_value: next_value,
-                    applied_op_indexes: next_applied_ops,
+                    applied_op_indexes: next_applied_op_indexes,
                 };
                 if visited_states.insert_unless_dominated(&next_state, operations) {
                     states_to_expand.push_back(next_state);
@@ -485,14 +485,14 @@ fn remove_dominated_states(
     };
     let mut unknown_op_sets_by_state: HashMap<SearchState, Vec<BTreeSet<usize>>> = HashMap::new();
     for SearchState {
-        register_value: value,
+        register_value,
         applied_op_indexes: all_applied_ops,
     } in states
     {
         let (known_ops, unknown_ops) = all_applied_ops.into_iter().partition(has_known_outcome);
         unknown_op_sets_by_state
             .entry(SearchState {
-                register_value: value,
+                register_value,
                 applied_op_indexes: known_ops,
             })
             .or_default()
@@ -501,7 +501,7 @@ fn remove_dominated_states(
     let mut minimal_states = HashSet::new();
     for (
         SearchState {
-            register_value: value,
+            register_value,
             applied_op_indexes: known_ops,
         },
         mut unknown_op_sets,
@@ -518,16 +518,16 @@ fn remove_dominated_states(
             }
         }
         minimal_states.extend(minimal_sets.into_iter().map(|unknown_op_set| SearchState {
-            register_value: value,
+            register_value,
             applied_op_indexes: &known_ops | &unknown_op_set,
         }));
     }
     minimal_states
 }
 
-fn placeholder_record() -> Record {
+fn placeholder_record() -> OperationRecord {
     let (endpoint, key, outcome) = (String::new(), String::new(), Outcome::Rejected);
-    Record {
+    OperationRecord {
         client: 0,
         endpoint,
         key,

@@ -130,8 +130,10 @@ pub async fn compare_replica_states(metadata: &Metadata, replica_count: usize) -
                 None if started_at.elapsed() > CATCH_UP_TIMEOUT_AND_MIN_ATTEMPTS.0
                     && attempt_count >= CATCH_UP_TIMEOUT_AND_MIN_ATTEMPTS.1 =>
                 {
-                    let log_indexes: Vec<u64> =
-                        replica_digests.iter().map(|(_, index, _)| *index).collect();
+                    let log_indexes: Vec<u64> = replica_digests
+                        .iter()
+                        .map(|(_, log_index, _)| *log_index)
+                        .collect();
                     break Some(format!(
                         "{group_id}: timed out waiting for the {replica_count} metadata replicas to reach the same log index: \
                          {log_indexes:?}"
@@ -152,7 +154,10 @@ fn compare_digests(
     replica_digests: &[(HostPort, u64, [u8; 16])],
     replica_count: usize,
 ) -> Option<Result<(), String>> {
-    let log_indexes: BTreeSet<u64> = replica_digests.iter().map(|(_, index, _)| *index).collect();
+    let log_indexes: BTreeSet<u64> = replica_digests
+        .iter()
+        .map(|(_, log_index, _)| *log_index)
+        .collect();
     if replica_digests.len() < replica_count || log_indexes.len() != 1 {
         return None;
     }
@@ -179,7 +184,7 @@ mod tests {
     use tenfour_metadata_client::{GroupStatus, ReplicaStatus};
 
     fn metadata_status_from(replica_term_leader_triples: &[(u64, u64, u64)]) -> MetadataStatus {
-        let replica_status = |&(replica_id, term, leader_id): &(u64, u64, u64)| {
+        let make_replica_status = |&(replica_id, term, leader_id): &(u64, u64, u64)| {
             let group_status = GroupStatus {
                 group: MetaGroupId(1),
                 leader_id: Some(leader_id),
@@ -201,7 +206,7 @@ mod tests {
         MetadataStatus {
             replicas: replica_term_leader_triples
                 .iter()
-                .map(replica_status)
+                .map(make_replica_status)
                 .collect(),
             unreachable_addresses: Vec::new(),
         }
@@ -229,9 +234,9 @@ mod tests {
             (100, false),
             (121, false),
         ];
-        for (second, are_all_voting) in seconds_and_voting_flags {
-            monitor.check_voting_timeout(are_all_voting, second * 1_000_000);
-            assert_eq!(monitor.violations.len(), 0, "after {second} s");
+        for (now_s, are_all_voting) in seconds_and_voting_flags {
+            monitor.check_voting_timeout(are_all_voting, now_s * 1_000_000);
+            assert_eq!(monitor.violations.len(), 0, "after {now_s} s");
         }
         monitor.check_voting_timeout(false, 122_000_000);
         assert_eq!(monitor.violations.len(), 1);

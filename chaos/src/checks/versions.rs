@@ -10,14 +10,14 @@
 
 use crate::checks::Violation;
 use crate::checks::availability::FIRST_EXEMPT_CLIENT_ID;
-use crate::load::history::{Action, Condition, ListedVersion, Outcome, Record};
+use crate::load::history::{Action, Condition, ListedVersion, OperationRecord, Outcome};
 use crate::load::value::Value;
 use crate::load::versioned::{ObjectLockKind, lock_kind_for_key};
 use std::collections::BTreeMap;
 
 /// Returns the latest time, in µs, at which a write can have taken effect. A write with an unknown
 /// outcome can take effect at any later time.
-pub fn latest_effect_time_us(write: &Record) -> u64 {
+pub fn latest_effect_time_us(write: &OperationRecord) -> u64 {
     if write.outcome == Outcome::Done {
         write.end_us
     } else {
@@ -26,7 +26,11 @@ pub fn latest_effect_time_us(write: &Record) -> u64 {
 }
 
 /// Whether the version was certainly removed before the listing started.
-pub fn is_certainly_removed(writes: &[&Record], version: Value, listing: &Record) -> bool {
+pub fn is_certainly_removed(
+    writes: &[&OperationRecord],
+    version: Value,
+    listing: &OperationRecord,
+) -> bool {
     writes.iter().any(|write| {
         write.action.removed_version() == Some(version)
             && latest_effect_time_us(write) < listing.start_us
@@ -34,7 +38,11 @@ pub fn is_certainly_removed(writes: &[&Record], version: Value, listing: &Record
 }
 
 /// Whether the version may have been removed before the listing ended.
-pub fn may_have_been_removed(writes: &[&Record], version: Value, listing: &Record) -> bool {
+pub fn may_have_been_removed(
+    writes: &[&OperationRecord],
+    version: Value,
+    listing: &OperationRecord,
+) -> bool {
     writes.iter().any(|write| {
         write.action.removed_version() == Some(version) && write.start_us <= listing.end_us
     })
@@ -42,7 +50,7 @@ pub fn may_have_been_removed(writes: &[&Record], version: Value, listing: &Recor
 
 /// Whether the record is a version removal that must be rejected. That is the case if Object Lock
 /// protects the version, and the request cannot bypass the lock.
-fn is_forbidden_removal(record: &Record) -> bool {
+fn is_forbidden_removal(record: &OperationRecord) -> bool {
     let Action::RemoveVersion { version, bypass } = record.action else {
         return false;
     };
@@ -52,7 +60,7 @@ fn is_forbidden_removal(record: &Record) -> bool {
 
 /// Whether the record is a request, with an unknown outcome, to remove a locked version. Object
 /// Lock must have rejected the request, so it is treated as having had no effect.
-pub fn is_unanswered_forbidden_removal(record: &Record) -> bool {
+pub fn is_unanswered_forbidden_removal(record: &OperationRecord) -> bool {
     is_forbidden_removal(record) && matches!(record.outcome, Outcome::Unknown(_))
 }
 
@@ -63,8 +71,8 @@ const VERSION_PRESENT: Value = Value(1);
 /// Returns a separate history for each version that was read or removed by its id. The version is
 /// treated like an unversioned key: its creation becomes a PUT, and its removal a DELETE. Each
 /// entry holds the key, the version and its history.
-pub fn version_histories(history: &[Record]) -> Vec<(&str, Value, Vec<Record>)> {
-    let mut records_by_version: BTreeMap<(&str, Value), Vec<Record>> = BTreeMap::new();
+pub fn version_histories(history: &[OperationRecord]) -> Vec<(&str, Value, Vec<OperationRecord>)> {
+    let mut records_by_version: BTreeMap<(&str, Value), Vec<OperationRecord>> = BTreeMap::new();
     for record in history
         .iter()
         .filter(|record| !is_unanswered_forbidden_removal(record))
@@ -89,7 +97,7 @@ pub fn version_histories(history: &[Record]) -> Vec<(&str, Value, Vec<Record>)> 
         records_by_version
             .entry((&record.key, version))
             .or_default()
-            .push(Record {
+            .push(OperationRecord {
                 action,
                 outcome,
                 ..record.clone()
@@ -97,7 +105,8 @@ pub fn version_histories(history: &[Record]) -> Vec<(&str, Value, Vec<Record>)> 
     }
     // Skip versions that were only written, since the linearizability check of their key already
     // covers them.
-    let is_read_or_removal = |record: &Record| !matches!(record.action, Action::Put { .. });
+    let is_read_or_removal =
+        |record: &OperationRecord| !matches!(record.action, Action::Put { .. });
     let histories_to_check = records_by_version
         .into_iter()
         .filter(|(_, records)| records.iter().any(is_read_or_removal));
@@ -107,10 +116,10 @@ pub fn version_histories(history: &[Record]) -> Vec<(&str, Value, Vec<Record>)> 
 }
 
 /// Reports removals that were wrongly accepted or wrongly rejected, and errors in version listings.
-pub fn check_removals_and_listings(history: &[Record]) -> Vec<Violation> {
-    let mut writes_by_key: BTreeMap<&str, Vec<&Record>> = BTreeMap::new();
+pub fn check_removals_and_listings(history: &[OperationRecord]) -> Vec<Violation> {
+    let mut writes_by_key: BTreeMap<&str, Vec<&OperationRecord>> = BTreeMap::new();
     let may_have_succeeded =
-        |record: &&Record| matches!(record.outcome, Outcome::Done | Outcome::Unknown(_));
+        |record: &&OperationRecord| matches!(record.outcome, Outcome::Done | Outcome::Unknown(_));
     let writes = history
         .iter()
         .filter(|record| record.action.is_write())
@@ -175,9 +184,9 @@ pub fn check_removals_and_listings(history: &[Record]) -> Vec<Violation> {
 /// Describes the problem if `record` is a version removal whose outcome contradicts the version's
 /// Object Lock setting. A forbidden removal may report success only if a permitted request could
 /// already have removed the version.
-fn check_removal(record: &Record, writes: &[&Record]) -> Option<&'static str> {
+fn check_removal(record: &OperationRecord, writes: &[&OperationRecord]) -> Option<&'static str> {
     let version = record.action.removed_version()?;
-    let is_permitted_removal = |write: &&&Record| {
+    let is_permitted_removal = |write: &&&OperationRecord| {
         write.action.removed_version() == Some(version)
             && !is_forbidden_removal(write)
             && write.start_us <= record.end_us
@@ -204,8 +213,8 @@ fn check_removal(record: &Record, writes: &[&Record]) -> Option<&'static str> {
 /// Checks the versions of one key in a listing, and returns the first problem found.
 fn check_listed_versions(
     entries: &[&ListedVersion],
-    writes: &[&Record],
-    listing: &Record,
+    writes: &[&OperationRecord],
+    listing: &OperationRecord,
 ) -> Option<String> {
     let write_that_added = |version: Value| {
         writes
@@ -261,7 +270,7 @@ fn check_listed_versions(
                 newer_entry.version
             ));
         }
-        let supersedes_entry = |write: &&&Record| {
+        let supersedes_entry = |write: &&&OperationRecord| {
             let is_certainly_retained = |version| !may_have_been_removed(writes, version, listing);
             write
                 .action

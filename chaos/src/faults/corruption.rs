@@ -20,7 +20,7 @@ const FLIP_ATTEMPTS_MAX: usize = 10_000;
 /// Size of an atomic disk write.
 const BLOCK_BYTES: usize = 4096;
 /// Maximum number of blocks lost per fault.
-const MAX_LOST_BLOCKS: usize = 8;
+const LOST_BLOCKS_MAX: usize = 8;
 
 /// Returns a disk's segment files, sorted.
 fn list_segments(disk_dir: &Path) -> Result<Vec<PathBuf>> {
@@ -115,7 +115,7 @@ impl DiskSnapshot {
             );
         }
         let lost_blocks = changed_blocks
-            .sample(rng, MAX_LOST_BLOCKS)
+            .sample(rng, LOST_BLOCKS_MAX)
             .collect::<Vec<_>>();
         for (path, block_index, old_block, new_block) in &lost_blocks {
             let file = open_segment(path)?;

@@ -38,7 +38,7 @@ const REMOVE_ATTEMPTS: usize = 50;
 /// A gateway that is set up to crash exits the Nth time that it reaches a chosen failpoint. N is
 /// random, up to this maximum. The maximum is large enough for the crash to hit any of a stripe's
 /// 14 shard writes.
-const CRASH_POINT_HITS_MAX: u32 = 15;
+const FAILPOINT_HITS_MAX: u32 = 15;
 
 /// Maximum wait for a small cluster to recover from a fault that affects shards. The next such
 /// fault is injected only after that recovery. A small cluster has fewer nodes than a full stripe
@@ -310,18 +310,18 @@ fn start_fault(
             wipe_dir(&cluster.dir.join(&fault.victim).join("data"))?,
         )),
         FaultKind::StopGateway => {
-            let crash_point = ALL_FAILPOINT_NAMES
+            let failpoint_name = ALL_FAILPOINT_NAMES
                 .choose(rng)
                 .context("cannot inject a crash fault: no failpoints are defined")?;
-            let crash_point_spec = format!(
-                "{crash_point}:{}",
-                rng.random_range(1..=CRASH_POINT_HITS_MAX)
+            let failpoint_spec = format!(
+                "{failpoint_name}:{}",
+                rng.random_range(1..=FAILPOINT_HITS_MAX)
             );
-            cluster.set_env_for_next_start(&fault.victim, "TENFOUR_STOP_AT", &crash_point_spec)?;
+            cluster.set_env_for_next_start(&fault.victim, "TENFOUR_STOP_AT", &failpoint_spec)?;
             kill_process(pid, Signal::KILL)?;
             Ok((
                 UndoAction::None,
-                format!("{process_label}; after its restart it will crash at {crash_point_spec}"),
+                format!("{process_label}; after its restart it will crash at {failpoint_spec}"),
             ))
         }
     }
@@ -400,7 +400,7 @@ fn start_partition(
     }
     let outbound_links = partitioned_peers.iter().map(|peer| (victim, *peer));
     let inbound_links = partitioned_peers.iter().map(|peer| (*peer, victim));
-    let (direction, cut_links): (&str, Vec<(&str, &str)>) = match rng.random_range(0..3) {
+    let (affected_traffic, cut_links): (&str, Vec<(&str, &str)>) = match rng.random_range(0..3) {
         0 => ("traffic to", outbound_links.collect()),
         1 => ("traffic from", inbound_links.collect()),
         _ => (
@@ -417,7 +417,7 @@ fn start_partition(
     Ok((
         UndoAction::EndPartition(partition),
         format!(
-            "{direction} {peer_names} is dropped for {} ms",
+            "{affected_traffic} {peer_names} is dropped for {} ms",
             fault.duration.as_millis()
         ),
     ))
@@ -491,26 +491,26 @@ mod tests {
     #[test]
     fn stripe_on_fewer_than_seven_nodes_cannot_survive_two_losses() {
         let mut map = ClusterMap::default();
-        for number in 1..=14 {
+        for node_number in 1..=14 {
             let node = Node {
                 endpoints: Vec::new(),
                 rack: "r".to_owned(),
                 state: NodeState::Up,
             };
-            map.nodes.insert(NodeId(number), node);
+            map.nodes.insert(NodeId(node_number), node);
             let disk = Disk {
-                node: NodeId(number),
+                node: NodeId(node_number),
                 weight: 1,
                 state: DiskState::Up,
             };
-            map.disks.insert(DiskId(number), disk);
+            map.disks.insert(DiskId(node_number), disk);
         }
         map.groups = plan(&map, 1);
         let survives_when_spread_over = |node_count: u32| {
             let shard_node_pairs = ShardIndex::all().zip((1..=node_count).cycle());
             let overrides = shard_node_pairs
-                .map(|(index, node_number)| PlacementOverride {
-                    index,
+                .map(|(shard_index, node_number)| PlacementOverride {
+                    index: shard_index,
                     disk: DiskId(node_number),
                 })
                 .collect();

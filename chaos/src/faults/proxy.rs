@@ -95,8 +95,8 @@ async fn forward_with_faults(
             return;
         }
         if may_corrupt && rng.random_ratio(1, CHUNKS_PER_FAULT.2) {
-            let index = rng.random_range(0..chunk.len());
-            chunk[index] ^= 1 << rng.random_range(0..8);
+            let byte_index = rng.random_range(0..chunk.len());
+            chunk[byte_index] ^= 1 << rng.random_range(0..8);
         }
         if writer.write_all(chunk).await.is_err() {
             return;

@@ -31,10 +31,10 @@ pub(super) struct SimulatedHosts {
 impl SimulatedHosts {
     /// Creates the network and the cluster's secrets.
     pub(super) fn create(tenfour_binary: PathBuf, dir: &Path) -> Result<Self> {
-        let names: Vec<String> = (1..=FINAL_HOST_COUNT).map(host_name).collect();
-        let network = TestNetwork::create(&names)?;
+        let host_names: Vec<String> = (1..=FINAL_HOST_COUNT).map(host_name).collect();
+        let network = TestNetwork::create(&host_names)?;
         let addresses = (1..)
-            .zip(names.iter().filter_map(|name| network.address(name)))
+            .zip(host_names.iter().filter_map(|name| network.address(name)))
             .collect();
         let hosts = Self {
             tenfour_binary,
@@ -81,20 +81,20 @@ impl SimulatedHosts {
         };
         fs::create_dir_all(self.dir.join(&name))?;
         for role in roles {
-            let config_file = self.dir.join(format!("{name}-{role}.toml"));
+            let config_path = self.dir.join(format!("{name}-{role}.toml"));
             write_private_text(
-                &config_file,
+                &config_path,
                 &self.config_toml(host_number, role, is_first_boot),
             )?;
             let log_file = File::options()
                 .create(true)
                 .append(true)
-                .open(config_file.with_extension("log"))?;
+                .open(config_path.with_extension("log"))?;
             let child = Command::new("nsenter")
                 .arg(format!("--net=/run/netns/{name}"))
                 .arg(&self.tenfour_binary)
                 .args([role, "--end-with-stdin", "--config"])
-                .arg(config_file)
+                .arg(config_path)
                 .stdin(Stdio::piped())
                 .stdout(log_file.try_clone()?)
                 .stderr(log_file)

@@ -54,9 +54,9 @@ pub async fn run_host_loss_test(
     arguments: HostsArguments,
     namespace_error: Option<anyhow::Error>,
 ) -> Result<usize> {
-    if let Some(reason) = namespace_error {
-        ensure!(std::env::var_os("CI").is_none(), "{reason:#}");
-        println!("SKIPPED: {reason:#}");
+    if let Some(error) = namespace_error {
+        ensure!(std::env::var_os("CI").is_none(), "{error:#}");
+        println!("SKIPPED: {error:#}");
         return Ok(0);
     }
     let dir = tempfile::tempdir()?;
@@ -83,7 +83,7 @@ async fn run_scenario(mut hosts: SimulatedHosts) -> Result<()> {
         clients_by_host: (1..=INITIAL_HOST_COUNT)
             .map(|host_number| Ok((host_number, hosts.create_s3_client(host_number)?)))
             .collect::<Result<_>>()?,
-        last_killed_host: Cell::new(None),
+        last_killed_host_number: Cell::new(None),
         acknowledged_objects: RefCell::default(),
     };
     retry_until_timeout(RECOVERY_TIMEOUT, async || {
@@ -91,12 +91,12 @@ async fn run_scenario(mut hosts: SimulatedHosts) -> Result<()> {
     })
     .await?;
     tokio::select! {
-        result = lose_hosts_and_grow(&mut hosts, &metadata, &workload) => result,
+        result = kill_hosts_and_expand(&mut hosts, &metadata, &workload) => result,
         result = workload.store_until_failure() => result,
     }
 }
 
-async fn lose_hosts_and_grow(
+async fn kill_hosts_and_expand(
     hosts: &mut SimulatedHosts,
     metadata: &Metadata,
     workload: &Workload,
@@ -145,7 +145,7 @@ async fn kill_host_and_verify(
     host_number: u32,
 ) -> Result<()> {
     println!("{}", wait_until_healthy(metadata).await?);
-    workload.last_killed_host.set(Some(host_number));
+    workload.last_killed_host_number.set(Some(host_number));
     hosts.kill_host(host_number).await?;
     workload
         .verify_puts_and_reads(&format!("host {host_number} is dead"))
@@ -212,7 +212,7 @@ struct Workload {
     /// One client for each host's gateway, by host number.
     clients_by_host: BTreeMap<u32, S3>,
     /// The most recently killed host. Clients do not use its gateway.
-    last_killed_host: Cell<Option<u32>>,
+    last_killed_host_number: Cell<Option<u32>>,
     acknowledged_objects: RefCell<Vec<(String, Pattern)>>,
 }
 
@@ -222,7 +222,7 @@ impl Workload {
         let live_clients = self
             .clients_by_host
             .iter()
-            .filter(|(host, _)| Some(**host) != self.last_killed_host.get());
+            .filter(|(host_number, _)| Some(**host_number) != self.last_killed_host_number.get());
         let live_clients: Vec<&S3> = live_clients.map(|(_, client)| client).collect();
         live_clients[request_number as usize % live_clients.len()]
     }
@@ -258,8 +258,8 @@ impl Workload {
     /// Waits until `PUTS_PER_PHASE` more PUTs have succeeded, and then reads every acknowledged
     /// object, without retries.
     async fn verify_puts_and_reads(&self, phase_name: &str) -> Result<()> {
-        let target_count = self.acknowledged_objects.borrow().len() + PUTS_PER_PHASE;
-        while self.acknowledged_objects.borrow().len() < target_count {
+        let required_object_count = self.acknowledged_objects.borrow().len() + PUTS_PER_PHASE;
+        while self.acknowledged_objects.borrow().len() < required_object_count {
             sleep(POLL_INTERVAL).await;
         }
         let objects = self.acknowledged_objects.borrow().clone();

@@ -30,7 +30,7 @@ const BUFFER_COUNT: usize = 24;
 const CANARY_BYTE: u8 = 0xa5;
 const PAUSE_RANGE_MS: std::ops::Range<u64> = 60..140;
 /// One read in five is cancelled, after a random delay in this range.
-const CANCEL_RANGE_MS: std::ops::Range<u64> = 1..30;
+const CANCEL_DELAY_RANGE_MS: std::ops::Range<u64> = 1..30;
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of reads that `connect_and_store_objects` tries until one is served directly. One
 /// attempt is not enough: on a loaded machine even healthy nodes can respond late, and the gateway
@@ -139,7 +139,7 @@ impl DirectReader {
             ..GetOptions::default()
         };
         let time_limit = if self.rng.random_ratio(1, 5) {
-            Duration::from_millis(self.rng.random_range(CANCEL_RANGE_MS))
+            Duration::from_millis(self.rng.random_range(CANCEL_DELAY_RANGE_MS))
         } else {
             READ_TIMEOUT
         };

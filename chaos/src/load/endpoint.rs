@@ -358,7 +358,7 @@ impl Endpoint {
             )),
         };
         match listing.entries.into_iter().map(to_key_and_value).collect() {
-            Ok(versions) => Outcome::Listed(versions),
+            Ok(keys_and_values) => Outcome::Listed(keys_and_values),
             Err(problem) => Outcome::Wrong(problem),
         }
     }

@@ -3,7 +3,7 @@
 
 use crate::cluster;
 use crate::load::endpoint::BUCKET;
-use crate::load::history::{Action, Outcome, Record};
+use crate::load::history::{Action, OperationRecord, Outcome};
 use anyhow::Result;
 use std::collections::HashMap;
 use std::time::{Duration, SystemTime};
@@ -22,7 +22,7 @@ const SET_TIME_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns all expiring keys.
 pub fn keys() -> impl Iterator<Item = String> {
-    (0..EXPIRING_KEY_COUNT).map(|number| format!("{EXPIRING_KEY_PREFIX}{number}"))
+    (0..EXPIRING_KEY_COUNT).map(|key_number| format!("{EXPIRING_KEY_PREFIX}{key_number}"))
 }
 
 /// Returns the keys to write during the current `LIFECYCLE_DAY`. Even-numbered and odd-numbered
@@ -59,8 +59,9 @@ pub async fn put_lifecycle_rule(address: &str) -> Result<()> {
          <Expiration><Days>1</Days></Expiration></Rule></LifecycleConfiguration>"
     );
     let (access_key, secret_key) = cluster::ROOT_CREDENTIALS;
-    let s3 = S3::new(address, "us-east-1", BUCKET, access_key, secret_key)?;
-    s3.ask("PUT", None, &[("lifecycle", "")], &[], lifecycle_xml)
+    let s3_client = S3::new(address, "us-east-1", BUCKET, access_key, secret_key)?;
+    s3_client
+        .ask("PUT", None, &[("lifecycle", "")], &[], lifecycle_xml)
         .await?;
     Ok(())
 }
@@ -69,7 +70,10 @@ pub async fn put_lifecycle_rule(address: &str) -> Result<()> {
 ///
 /// If the gateways' clocks are correct, an object can expire no earlier than one `LIFECYCLE_DAY`
 /// after it was stored. With skewed clocks, it can expire at any time after it was stored.
-pub fn possible_expirations(history: &[Record], are_clocks_correct: bool) -> Vec<Record> {
+pub fn possible_expirations(
+    history: &[OperationRecord],
+    are_clocks_correct: bool,
+) -> Vec<OperationRecord> {
     let min_age = if are_clocks_correct {
         LIFECYCLE_DAY
     } else {
@@ -81,7 +85,7 @@ pub fn possible_expirations(history: &[Record], are_clocks_correct: bool) -> Vec
     let expiring_records = history
         .iter()
         .filter(|record| record.key.starts_with(EXPIRING_KEY_PREFIX));
-    let mut writes_by_key: HashMap<&str, Vec<&Record>> = HashMap::new();
+    let mut writes_by_key: HashMap<&str, Vec<&OperationRecord>> = HashMap::new();
     for record in expiring_records
         .clone()
         .filter(|record| record.action.is_write() && record.outcome == Outcome::Done)
@@ -90,7 +94,7 @@ pub fn possible_expirations(history: &[Record], are_clocks_correct: bool) -> Vec
     }
     // An object that was overwritten before its earliest expiry time cannot expire, so omit its
     // expiration. This applies to most objects, and saves the history checkers thousands of cases.
-    let is_overwritten_before = |record: &Record, deadline_us: u64| {
+    let is_overwritten_before = |record: &OperationRecord, deadline_us: u64| {
         let mut key_writes = writes_by_key.get(record.key.as_str()).into_iter().flatten();
         record.outcome == Outcome::Done
             && key_writes
@@ -105,7 +109,7 @@ pub fn possible_expirations(history: &[Record], are_clocks_correct: bool) -> Vec
             Action::Expire(record.action.added_version()?),
             Outcome::Unknown(String::new()),
         );
-        Some(Record {
+        Some(OperationRecord {
             action,
             start_us: earliest_expiry_us,
             end_us: earliest_expiry_us,

@@ -216,7 +216,7 @@ impl Outcome {
 
 /// One operation in the history.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Record {
+pub struct OperationRecord {
     pub client: u16,
     /// Name of the gateway and protocol used.
     #[serde(rename = "door")]
@@ -235,7 +235,7 @@ pub struct Record {
 }
 
 /// Writes a history as JSON lines.
-pub fn save(path: &Path, history: &[Record]) -> std::io::Result<()> {
+pub fn save(path: &Path, history: &[OperationRecord]) -> std::io::Result<()> {
     let mut file = std::io::BufWriter::new(std::fs::File::create(path)?);
     for record in history {
         serde_json::to_writer(&mut file, record)?;
@@ -245,7 +245,7 @@ pub fn save(path: &Path, history: &[Record]) -> std::io::Result<()> {
 }
 
 /// Reads a history written by [`save`].
-pub fn load(path: &Path) -> std::io::Result<Vec<Record>> {
+pub fn load(path: &Path) -> std::io::Result<Vec<OperationRecord>> {
     let text = std::fs::read_to_string(path)?;
     text.lines()
         .map(|line| serde_json::from_str(line).map_err(std::io::Error::from))

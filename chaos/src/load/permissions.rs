@@ -5,7 +5,7 @@
 //! uncertain. After such a change, the workload therefore switches to a new guest.
 
 use crate::load::endpoint::BUCKET;
-use crate::load::history::{Action, Outcome, Record};
+use crate::load::history::{Action, OperationRecord, Outcome};
 use crate::load::versioned::error_code;
 use crate::load::workload::HistoryRecorder;
 use futures::future::join_all;
@@ -84,16 +84,16 @@ struct AdminClient<'a> {
 impl AdminClient<'_> {
     async fn run(mut self, current_guest_number: &AtomicU32, deadline: Instant) {
         for guest_number in 1.. {
-            let mut is_acknowledged = self.set_guest_enabled(guest_number, true).await
+            let mut was_change_acknowledged = self.set_guest_enabled(guest_number, true).await
                 && self.create_guest_bucket(guest_number).await;
-            if is_acknowledged {
+            if was_change_acknowledged {
                 current_guest_number.store(guest_number, Ordering::Relaxed);
             }
             let mut is_enabled = true;
-            while is_acknowledged && Instant::now() < deadline {
+            while was_change_acknowledged && Instant::now() < deadline {
                 self.pause_between_changes().await;
                 is_enabled = !is_enabled;
-                is_acknowledged = self.set_guest_enabled(guest_number, is_enabled).await;
+                was_change_acknowledged = self.set_guest_enabled(guest_number, is_enabled).await;
             }
             self.pause_between_changes().await;
             if Instant::now() >= deadline {
@@ -119,12 +119,12 @@ impl AdminClient<'_> {
         else {
             return false;
         };
-        let name = guest_name(guest_number);
+        let access_key = guest_name(guest_number);
         let Ok(s3) = S3::new(
             address,
             "us-east-1",
-            &format!("{BUCKET}-{name}"),
-            &name,
+            &format!("{BUCKET}-{access_key}"),
+            &access_key,
             GUEST_SECRET_KEY,
         ) else {
             return false;
@@ -155,7 +155,7 @@ impl AdminClient<'_> {
             Err(error) => Outcome::Unknown(error.to_string()),
         };
         let is_acknowledged = outcome == Outcome::Done;
-        self.recorder.add(Record {
+        self.recorder.add(OperationRecord {
             client: ADMIN_CLIENT_ID,
             endpoint: "metadata".to_owned(),
             key: access_key,
@@ -190,13 +190,13 @@ impl GuestClient<'_> {
             let guest_number = current_guest_number.load(Ordering::Relaxed);
             if guest_number > 0 {
                 let use_multi_object_get = self.rng.random_ratio(1, 3);
-                self.attempt_and_record_read(guest_name(guest_number), use_multi_object_get)
+                self.read_and_record(guest_name(guest_number), use_multi_object_get)
                     .await;
             }
         }
     }
 
-    async fn attempt_and_record_read(&self, guest_name: String, use_multi_object_get: bool) {
+    async fn read_and_record(&self, guest_name: String, use_multi_object_get: bool) {
         let Ok(s3) = S3::new(
             self.gateway_address,
             "us-east-1",
@@ -224,7 +224,7 @@ impl GuestClient<'_> {
             Ok(Err(error)) => classify_guest_read_error(&error),
             Err(_) => Outcome::Failed("the guest's read timed out".to_owned()),
         };
-        self.recorder.add(Record {
+        self.recorder.add(OperationRecord {
             client: ADMIN_CLIENT_ID + self.gateway_number,
             endpoint: format!("gateway-{}", self.gateway_number),
             key: guest_name,

@@ -20,7 +20,7 @@ struct RegistryState {
     etag_by_value: HashMap<Value, String>,
     /// For each object key, its values and their S3 version ids, in the order in which they were
     /// recorded.
-    version_ids_by_key: HashMap<String, Vec<(Value, String)>>,
+    versions_with_ids_by_key: HashMap<String, Vec<(Value, String)>>,
 }
 
 impl VersionRegistry {
@@ -43,8 +43,11 @@ impl VersionRegistry {
         version_id: &str,
     ) -> Result<(), String> {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let version_ids = state.version_ids_by_key.entry(key.to_owned()).or_default();
-        match version_ids
+        let known_versions = state
+            .versions_with_ids_by_key
+            .entry(key.to_owned())
+            .or_default();
+        match known_versions
             .iter()
             .find(|(other_value, other_id)| *other_value == value || other_id == version_id)
         {
@@ -55,7 +58,7 @@ impl VersionRegistry {
                 "conflicting version ids: {value:?} has version id {version_id}, but {other_value:?} had version id {other_id}"
             )),
             None => {
-                version_ids.push((value, version_id.to_owned()));
+                known_versions.push((value, version_id.to_owned()));
                 Ok(())
             }
         }
@@ -66,7 +69,7 @@ impl VersionRegistry {
     pub fn versions_with_ids(&self, key: &str) -> Vec<(Value, String)> {
         let state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         state
-            .version_ids_by_key
+            .versions_with_ids_by_key
             .get(key)
             .cloned()
             .unwrap_or_default()

@@ -7,7 +7,7 @@
 
 use crate::cluster::ROOT_CREDENTIALS;
 use crate::load::endpoint::BUCKET;
-use crate::load::history::{Action, Outcome, Record, SHARED_PREFIXES, VisitorOperation};
+use crate::load::history::{Action, OperationRecord, Outcome, SHARED_PREFIXES, VisitorOperation};
 use crate::load::versioned::error_code;
 use crate::load::workload::HistoryRecorder;
 use futures::future::join_all;
@@ -68,8 +68,8 @@ pub async fn run_bucket_policy_workload(
     );
 }
 
-fn object_key(prefix: u8) -> String {
-    format!("{prefix}/object")
+fn object_key(prefix_number: u8) -> String {
+    format!("{prefix_number}/object")
 }
 
 fn bucket_name(bucket_number: u32) -> String {
@@ -112,11 +112,11 @@ pub fn build_policy(
         VisitorOperation::Write(prefix) => ("s3:PutObject", format!("{prefix}/")),
     };
     let statements: Vec<String> = if use_deny_statements {
-        let denied_actions = VisitorOperation::ALL
+        let denied_actions_and_prefixes = VisitorOperation::ALL
             .iter()
             .filter(|operation| !allowed_operations.contains(operation))
             .map(action_and_key_prefix);
-        let deny_statements = denied_actions
+        let deny_statements = denied_actions_and_prefixes
             .map(|(action, key_prefix)| build_statement("Deny", (action, &key_prefix)));
         deny_statements
             .chain([build_statement("Allow", ("s3:*Object", ""))])
@@ -153,14 +153,14 @@ impl AdminClient<'_> {
             }
         }
         for bucket_number in 1.. {
-            let mut is_acknowledged = self.create_bucket_with_objects(bucket_number).await
+            let mut was_change_acknowledged = self.create_bucket_with_objects(bucket_number).await
                 && self.change_policy(bucket_number).await;
-            if is_acknowledged {
+            if was_change_acknowledged {
                 current_bucket_number.store(bucket_number, Ordering::Relaxed);
             }
-            while is_acknowledged && Instant::now() < deadline {
+            while was_change_acknowledged && Instant::now() < deadline {
                 self.pause_between_changes().await;
-                is_acknowledged = self.change_policy(bucket_number).await;
+                was_change_acknowledged = self.change_policy(bucket_number).await;
             }
             self.pause_between_changes().await;
             if Instant::now() >= deadline {
@@ -260,7 +260,7 @@ impl AdminClient<'_> {
             Err(_) => Outcome::Unknown("the bucket policy change timed out".to_owned()),
         };
         let is_acknowledged = outcome == Outcome::Done;
-        self.journal.add(Record {
+        self.journal.add(OperationRecord {
             client: ADMIN_CLIENT_ID,
             endpoint: "a gateway".to_owned(),
             key: bucket_name(bucket_number),
@@ -295,12 +295,12 @@ impl VisitorClient<'_> {
                 create_s3_client(self.gateway_address, bucket_number, VISITOR_CREDENTIALS)
                     .filter(|_| bucket_number > 0)
             {
-                self.attempt_and_record_operation(&s3, operation).await;
+                self.perform_and_record(&s3, operation).await;
             }
         }
     }
 
-    async fn attempt_and_record_operation(&self, s3: &S3, operation: VisitorOperation) {
+    async fn perform_and_record(&self, s3: &S3, operation: VisitorOperation) {
         let (method, key) = match operation {
             VisitorOperation::Read(prefix) => ("GET", object_key(prefix)),
             VisitorOperation::Write(prefix) => ("PUT", object_key(prefix)),
@@ -316,7 +316,7 @@ impl VisitorClient<'_> {
             Ok(Err(error)) => classify_visitor_error(&error),
             Err(_) => Outcome::Failed("the visitor's request timed out".to_owned()),
         };
-        self.recorder.add(Record {
+        self.recorder.add(OperationRecord {
             client: ADMIN_CLIENT_ID + self.gateway_number,
             endpoint: format!("gateway-{}", self.gateway_number),
             key: s3.bucket().to_owned(),

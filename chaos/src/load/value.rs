@@ -71,8 +71,8 @@ impl Value {
     /// Returns the ETag of a multipart upload whose parts end at `part_end_offsets`.
     pub fn multipart_etag(self, part_end_offsets: &[usize]) -> String {
         let content = self.pattern().to_bytes();
-        let part_starts = std::iter::once(0).chain(part_end_offsets.iter().copied());
-        let parts = part_starts
+        let part_start_offsets = std::iter::once(0).chain(part_end_offsets.iter().copied());
+        let parts = part_start_offsets
             .zip(part_end_offsets)
             .map(|(start, end)| content.get(start..*end).unwrap_or_default());
         let part_digests: Vec<u8> = parts.flat_map(Md5::digest).collect();

@@ -44,7 +44,7 @@ pub fn lock_kind_for_key(key: &str) -> Option<ObjectLockKind> {
 }
 
 /// Returns all keys of the versioned bucket.
-pub fn keys() -> Vec<String> {
+pub fn versioned_keys() -> Vec<String> {
     let locked_keys = LOCKED_KEYS.iter().map(|(key, _)| (*key).to_owned());
     (0..UNLOCKED_KEY_COUNT)
         .map(|number| format!("version/{number}"))
@@ -120,7 +120,7 @@ impl VersionedBucketClient {
                 ("x-amz-object-lock-retain-until-date", RETAIN_UNTIL_DATE),
             ],
         };
-        let expected_etag = match condition {
+        let if_match_etag = match condition {
             Condition::Is(expected_value) => self
                 .version_registry
                 .etag(expected_value)
@@ -130,9 +130,9 @@ impl VersionedBucketClient {
         let md5 = value.content_md5();
         // S3 requires a checksum on a PUT with Object Lock headers.
         let mut headers = [&[("content-md5", &*md5)], lock_headers].concat();
-        match (condition, &expected_etag) {
+        match (condition, &if_match_etag) {
             (Condition::Absent, _) => headers.push(("if-none-match", "*")),
-            (_, Some(expected_etag)) => headers.push(("if-match", expected_etag)),
+            (_, Some(if_match_etag)) => headers.push(("if-match", if_match_etag)),
             _ => {}
         }
         match self
@@ -284,7 +284,7 @@ impl VersionedBucketClient {
     }
 
     /// Lists the current objects.
-    pub async fn list(&self) -> Outcome {
+    pub async fn list_objects(&self) -> Outcome {
         let pages_future = self.fetch_all_pages(
             &[("list-type", "2")],
             &[("NextContinuationToken", "continuation-token")],
@@ -295,7 +295,7 @@ impl VersionedBucketClient {
         };
         let entries = listing_pages
             .iter()
-            .flat_map(|page| all_element_contents(page, "Contents"));
+            .flat_map(|page| all_element_texts(page, "Contents"));
         let parse_key_and_value = |entry: &str| {
             self.parse_listing_entry(entry)
                 .map(|(key, value)| (key.to_owned(), value))
@@ -319,11 +319,11 @@ impl VersionedBucketClient {
             Err(error) => return Outcome::Failed(error.to_string()),
         };
         let entries = pages.iter().flat_map(|page| {
-            let versions = all_element_contents(page, "Version")
+            let versions = all_element_texts(page, "Version")
                 .into_iter()
                 .map(|entry| (entry, false));
             versions.chain(
-                all_element_contents(page, "DeleteMarker")
+                all_element_texts(page, "DeleteMarker")
                     .into_iter()
                     .map(|entry| (entry, true)),
             )
@@ -434,7 +434,7 @@ fn first_element_text<'a>(xml: &'a str, element_name: &str) -> Option<&'a str> {
 }
 
 /// Returns the text between the start and end tags of every element with this name.
-fn all_element_contents<'a>(xml: &'a str, element_name: &str) -> Vec<&'a str> {
+fn all_element_texts<'a>(xml: &'a str, element_name: &str) -> Vec<&'a str> {
     let (start_tag, end_tag) = (format!("<{element_name}>"), format!("</{element_name}>"));
     xml.split(&start_tag)
         .skip(1)

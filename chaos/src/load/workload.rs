@@ -6,7 +6,7 @@ mod batches;
 
 use crate::load::endpoint::{Endpoint, OBJECT_BYTES_MAX, PART_BYTES};
 use crate::load::expiry;
-use crate::load::history::{Action, Condition, Outcome, Record};
+use crate::load::history::{Action, Condition, OperationRecord, Outcome};
 use crate::load::value::{OBJECT_BYTES_MIN, Value};
 use crate::load::versioned::{
     LOCKED_KEYS, UNLOCKED_KEY_COUNT, VersionedBucketClient, is_versioned_key,
@@ -45,7 +45,7 @@ const OPERATION_PAUSE_RANGE_MS: std::ops::Range<u64> = 5..60;
 #[derive(Clone)]
 pub struct HistoryRecorder {
     created_at: Instant,
-    records: Arc<Mutex<Vec<Record>>>,
+    records: Arc<Mutex<Vec<OperationRecord>>>,
 }
 
 impl Default for HistoryRecorder {
@@ -64,14 +64,14 @@ impl HistoryRecorder {
     }
 
     /// Returns a copy of all records so far.
-    pub fn records(&self) -> Vec<Record> {
+    pub fn records(&self) -> Vec<OperationRecord> {
         self.records
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .clone()
     }
 
-    pub fn add(&self, record: Record) {
+    pub fn add(&self, record: OperationRecord) {
         self.records
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
@@ -80,7 +80,7 @@ impl HistoryRecorder {
 }
 
 /// Returns all keys of the unversioned bucket.
-pub fn keys() -> Vec<String> {
+pub fn unversioned_keys() -> Vec<String> {
     let numbered_keys = |prefix, count| (0..count).map(move |number| format!("{prefix}/{number}"));
     let non_expiring_keys = numbered_keys("hot", HOT_KEY_COUNT)
         .chain(numbered_keys("cold", COLD_KEY_COUNT))
@@ -184,7 +184,7 @@ impl WorkloadClient {
 
     fn choose_unversioned_request(&mut self) -> (String, Action) {
         if self.endpoint.versioned_bucket.is_some() && self.rng.random_ratio(1, 6) {
-            return self.choose_expiring_request();
+            return self.choose_expiring_key_request();
         }
         let key = match self.rng.random_range(0..20) {
             0..2 => return self.choose_write_once_request(),
@@ -200,19 +200,19 @@ impl WorkloadClient {
             0..24 => Action::Get,
             24..34 => Action::GetRange,
             34..42 => Action::Head,
-            42..64 => put_action(self.random_value(), Condition::None),
-            64..73 => put_action(self.random_value(), Condition::Absent),
+            42..64 => put_action(self.next_random_size_value(), Condition::None),
+            64..73 => put_action(self.next_random_size_value(), Condition::Absent),
             73..83 => {
                 let last_value = self.last_seen_value_by_key.get(&key).copied();
                 put_action(
-                    self.random_value(),
+                    self.next_random_size_value(),
                     last_value.map_or(Condition::None, Condition::Is),
                 )
             }
             83..94 => Action::Delete,
             94..98 => Action::List,
             _ if self.object_bytes_max <= PART_BYTES as u64 + 1 => {
-                put_action(self.random_value(), Condition::None)
+                put_action(self.next_random_size_value(), Condition::None)
             }
             _ => {
                 let object_bytes = self
@@ -228,7 +228,7 @@ impl WorkloadClient {
         (key, action)
     }
 
-    fn choose_expiring_request(&mut self) -> (String, Action) {
+    fn choose_expiring_key_request(&mut self) -> (String, Action) {
         let is_put = self.rng.random_ratio(1, 3);
         let candidate_keys = if is_put {
             expiry::todays_keys()
@@ -239,7 +239,7 @@ impl WorkloadClient {
         (
             key,
             if is_put {
-                self.small_put_action(Condition::None)
+                self.new_small_put_action(Condition::None)
             } else {
                 Action::Get
             },
@@ -252,7 +252,7 @@ impl WorkloadClient {
         (
             key,
             if is_put {
-                self.small_put_action(Condition::Absent)
+                self.new_small_put_action(Condition::Absent)
             } else {
                 Action::Get
             },
@@ -267,9 +267,11 @@ impl WorkloadClient {
         let key = format!("version/{}", self.rng.random_range(0..UNLOCKED_KEY_COUNT));
         let last_value = self.last_seen_value_by_key.get(&key).copied();
         let action = match self.rng.random_range(0..100) {
-            0..18 => self.put_version_action(Condition::None),
-            18..22 => self.put_version_action(Condition::Absent),
-            22..26 => self.put_version_action(last_value.map_or(Condition::None, Condition::Is)),
+            0..18 => self.new_put_version_action(Condition::None),
+            18..22 => self.new_put_version_action(Condition::Absent),
+            22..26 => {
+                self.new_put_version_action(last_value.map_or(Condition::None, Condition::Is))
+            }
             26..38 => Action::Mark(self.next_delete_marker()),
             38..56 => Action::Get,
             56..62 => Action::Head,
@@ -281,7 +283,7 @@ impl WorkloadClient {
             80..85 => self
                 .pick_version(&key)
                 .map_or(Action::Head, Action::HeadVersion),
-            _ => self.remove_version_action(&key, false),
+            _ => self.new_remove_version_action(&key, false),
         };
         (key, action)
     }
@@ -290,18 +292,18 @@ impl WorkloadClient {
     /// accumulate. Attempts to delete a version are frequent.
     fn choose_locked_key_action(&mut self, key: &str) -> Action {
         match self.rng.random_range(0..100) {
-            0..12 => self.put_version_action(Condition::None),
+            0..12 => self.new_put_version_action(Condition::None),
             12..15 => Action::Mark(self.next_delete_marker()),
             15..30 => Action::Get,
             30..50 => self
                 .pick_version(key)
                 .map_or(Action::Get, Action::GetVersion),
-            50..90 => self.remove_version_action(key, false),
-            _ => self.remove_version_action(key, true),
+            50..90 => self.new_remove_version_action(key, false),
+            _ => self.new_remove_version_action(key, true),
         }
     }
 
-    fn put_version_action(&mut self, condition: Condition) -> Action {
+    fn new_put_version_action(&mut self, condition: Condition) -> Action {
         let object_bytes = self
             .rng
             .random_range(OBJECT_BYTES_MIN..VERSION_BYTES_MAX.min(self.object_bytes_max));
@@ -312,7 +314,7 @@ impl WorkloadClient {
         }
     }
 
-    fn remove_version_action(&mut self, key: &str, bypass_governance: bool) -> Action {
+    fn new_remove_version_action(&mut self, key: &str, bypass_governance: bool) -> Action {
         let version = self.pick_version(key);
         version.map_or(Action::Get, |version| Action::RemoveVersion {
             version,
@@ -342,7 +344,7 @@ impl WorkloadClient {
     }
 
     /// Returns a PUT of a new object that is small enough to share a stripe with other objects.
-    pub fn small_put_action(&mut self, condition: Condition) -> Action {
+    pub fn new_small_put_action(&mut self, condition: Condition) -> Action {
         Action::Put {
             value: self.next_value(SMALL_OBJECT_BYTES),
             condition,
@@ -351,7 +353,7 @@ impl WorkloadClient {
     }
 
     /// Returns a new value whose object has a random size, usually small.
-    fn random_value(&mut self) -> Value {
+    fn next_random_size_value(&mut self) -> Value {
         let max_bytes = match self.rng.random_range(0..100) {
             0..50 => 4 << 10,
             50..85 => 128 << 10,
@@ -452,7 +454,7 @@ impl WorkloadClient {
             _ => {}
         }
         let key = if action.is_listing() { "" } else { key };
-        self.recorder.add(Record {
+        self.recorder.add(OperationRecord {
             client: self.client_id,
             endpoint: self.endpoint.name.clone(),
             key: key.to_owned(),
@@ -482,7 +484,7 @@ async fn perform_in_versioned_bucket(
         Action::RemoveVersion { version, bypass } => {
             bucket.delete_version(key, version, bypass).await
         }
-        Action::ListLatest => bucket.list().await,
+        Action::ListLatest => bucket.list_objects().await,
         Action::ListVersions => bucket.list_versions().await,
         _ => Outcome::Failed("this action is not supported on the versioned bucket".to_owned()),
     }

@@ -87,7 +87,7 @@ struct SplitReport {
 
 /// Fills a metadata group, splits it and checks the result. Returns the number of invariant
 /// violations.
-pub async fn run(arguments: SplitArguments) -> Result<usize> {
+pub async fn run_split_test(arguments: SplitArguments) -> Result<usize> {
     let options = ClusterOptions {
         tenfour_binary: find_or_build_binary(arguments.tenfour.as_deref())?,
         node_count: NODE_AND_GATEWAY_COUNTS.0,
@@ -197,12 +197,12 @@ async fn split_and_verify(
     {
         bail!("failed to end the gateway lease used to store the synthetic objects: {error}");
     }
-    let http_endpoint = cluster
+    let http_address = cluster
         .http_endpoints
         .first()
         .context("no gateway serves HTTP")?;
-    create_bucket(http_endpoint, BUCKET).await?;
-    VersionedBucketClient::create(http_endpoint).await?;
+    create_bucket(http_address, BUCKET).await?;
+    VersionedBucketClient::create(http_address).await?;
     let endpoints = open_endpoints(cluster, &VersionRegistry::default()).await?;
     let initial_usage = resources::usage_by_process(cluster);
 

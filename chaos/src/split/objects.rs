@@ -51,7 +51,7 @@ pub(super) fn object_key(number: u64) -> String {
 }
 
 /// Returns the ETag that all objects share.
-pub(super) fn etag() -> ETag {
+pub(super) fn empty_object_etag() -> ETag {
     ETag {
         md5: EMPTY_MD5,
         parts: None,
@@ -63,11 +63,11 @@ impl SyntheticObjects {
     /// would. That commit registers the lease with the metadata group, so the group will accept the
     /// commands for the other objects.
     pub(super) async fn create(cluster: &Cluster, object_count: u64) -> Result<Self> {
-        let http_endpoint = cluster
+        let http_address = cluster
             .http_endpoints
             .first()
             .context("no gateway serves HTTP")?;
-        create_bucket(http_endpoint, BUCKET).await?;
+        create_bucket(http_address, BUCKET).await?;
         let metadata_client = connect(&read_local_cluster_section(&cluster.dir)?).await?;
         // Disable automatic splitting. Otherwise the group would be split before the test requests
         // it, and split again while the test counts the objects.
@@ -143,7 +143,7 @@ impl SyntheticObjects {
         let manifest = Manifest {
             version: command_id,
             size: 0,
-            etag: etag(),
+            etag: empty_object_etag(),
             modified_ms: self.modified_ms,
             checksums: Vec::new(),
             headers: Headers(vec![

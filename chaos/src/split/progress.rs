@@ -60,15 +60,15 @@ impl SplitProgress {
         let (mut progress, started_at) = (Self::default(), Instant::now());
         let mut last_poll_at = started_at;
         loop {
-            let splits_result = splitting::fetch_split_status(metadata_client).await;
+            let split_status_result = splitting::fetch_split_status(metadata_client).await;
             let now = Instant::now();
             let time_since_last_poll = now - std::mem::replace(&mut last_poll_at, now);
             progress.record_resource_usage(cluster);
-            let status_text = match splits_result.map(|splits| splits.current_split) {
+            let status_text = match split_status_result.map(|splits| splits.current_split) {
                 Ok(None) => return Ok(progress),
                 Ok(Some(split)) => {
                     progress.add_phase_time(split.phase, time_since_last_poll);
-                    if should_kill_leaders && progress.should_kill_leader(&split) {
+                    if should_kill_leaders && progress.is_leader_kill_due(&split) {
                         // Ignore a failure to kill the leader, because the group may have none at
                         // the moment.
                         progress.leader_kills.extend(
@@ -110,7 +110,7 @@ impl SplitProgress {
         }
     }
 
-    fn should_kill_leader(&self, split: &Split) -> bool {
+    fn is_leader_kill_due(&self, split: &Split) -> bool {
         let phase_duration = self
             .phase_durations
             .last()
@@ -205,10 +205,10 @@ mod tests {
         };
         let mut progress = SplitProgress::default();
         progress.add_phase_time(SplitPhase::Copying, Duration::from_secs(1));
-        assert!(!progress.should_kill_leader(&split_in_phase(SplitPhase::Copying, &[])));
-        assert!(progress.should_kill_leader(&split_in_phase(SplitPhase::Copying, &[2])));
+        assert!(!progress.is_leader_kill_due(&split_in_phase(SplitPhase::Copying, &[])));
+        assert!(progress.is_leader_kill_due(&split_in_phase(SplitPhase::Copying, &[2])));
         progress.add_phase_time(SplitPhase::Copying, COPY_PHASE_KILL_DELAY);
-        assert!(progress.should_kill_leader(&split_in_phase(SplitPhase::Copying, &[])));
+        assert!(progress.is_leader_kill_due(&split_in_phase(SplitPhase::Copying, &[])));
         let (kind, victim, note) = (FaultKind::KillMeta, "meta-1".to_owned(), String::new());
         progress.leader_kills.push(InjectedFault {
             kind,
@@ -218,11 +218,11 @@ mod tests {
             note,
             was_injected: true,
         });
-        assert!(!progress.should_kill_leader(&split_in_phase(SplitPhase::Copying, &[2])));
+        assert!(!progress.is_leader_kill_due(&split_in_phase(SplitPhase::Copying, &[2])));
         assert!(
-            !progress.should_kill_leader(&split_in_phase(SplitPhase::Bootstrapping, &[1, 2, 3]))
+            !progress.is_leader_kill_due(&split_in_phase(SplitPhase::Bootstrapping, &[1, 2, 3]))
         );
-        assert!(progress.should_kill_leader(&split_in_phase(SplitPhase::Trimming, &[1, 2, 3])));
+        assert!(progress.is_leader_kill_due(&split_in_phase(SplitPhase::Trimming, &[1, 2, 3])));
         assert_eq!(
             progress.phase_durations,
             [(

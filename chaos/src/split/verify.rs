@@ -7,7 +7,7 @@
 //! `docs/TESTING.md` defines the invariants: no object is lost (I1), listings show what was
 //! acknowledged (I2), and a read returns exactly one version (I3).
 
-use super::objects::{BUCKET, SyntheticObjects, etag, object_key};
+use super::objects::{BUCKET, SyntheticObjects, empty_object_etag, object_key};
 use crate::checks::Violation;
 use crate::cluster::{Cluster, ROOT_CREDENTIALS};
 use anyhow::{Context, Result, bail};
@@ -40,13 +40,14 @@ pub(super) async fn verify_objects_after_split(
             .iter()
             .map(|group_id| count_listed_objects(metadata_client, *group_id, objects)),
     );
-    let (mut total_listed, mut object_counts_by_group, mut violations) =
+    let (mut total_listed_count, mut object_counts_by_group, mut violations) =
         (0, BTreeMap::new(), Vec::new());
     for (group_id, (listed_count, misplaced_key)) in group_ids.iter().zip(listings_future.await?) {
-        let reported_count = query_usage_object_count(metadata_client, *group_id, objects).await?;
-        if reported_count != listed_count {
+        let usage_object_count =
+            query_usage_object_count(metadata_client, *group_id, objects).await?;
+        if usage_object_count != listed_count {
             let text = format!(
-                "{group_id} lists {listed_count} synthetic objects, but its usage counter reports {reported_count}"
+                "{group_id} lists {listed_count} synthetic objects, but its usage counter reports {usage_object_count}"
             );
             violations.push(Violation::new("I2", text));
         }
@@ -56,14 +57,14 @@ pub(super) async fn verify_objects_after_split(
                 format!("{group_id} lists {key}, which belongs to another metadata group"),
             )
         }));
-        total_listed += listed_count;
+        total_listed_count += listed_count;
         if listed_count > 0 {
             object_counts_by_group.insert(*group_id, listed_count);
         }
     }
-    if total_listed != objects.object_count {
+    if total_listed_count != objects.object_count {
         let text = format!(
-            "{} objects were stored, but the metadata groups list {total_listed}",
+            "{} objects were stored, but the metadata groups list {total_listed_count}",
             objects.object_count
         );
         violations.push(Violation::new("I1", text));
@@ -102,13 +103,13 @@ async fn count_listed_objects(
         let is_misplaced = |key: &&str| {
             group_by_key_slot.get(usize::from(key_slot(objects.bucket_id, key))) != Some(&group_id)
         };
-        let first_misplaced = page
+        let misplaced_key_in_page = page
             .entries
             .iter()
             .map(ListEntry::sort_key)
             .find(is_misplaced)
             .map(str::to_owned);
-        misplaced_key = misplaced_key.or(first_misplaced);
+        misplaced_key = misplaced_key.or(misplaced_key_in_page);
         listed_count += page.entries.len() as u64;
         last_listed_key = page
             .entries
@@ -166,7 +167,8 @@ async fn verify_sampled_objects(
             .ask("HEAD", Some(key.as_str()), &[], &[], String::new())
             .await
         {
-            Ok(response) if response.header("etag").and_then(parse_etag) == Some(etag()) => {}
+            Ok(response)
+                if response.header("etag").and_then(parse_etag) == Some(empty_object_etag()) => {}
             Ok(response) => {
                 let text = format!(
                     "HEAD {key} returned the unexpected ETag {:?}",

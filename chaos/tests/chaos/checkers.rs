@@ -12,7 +12,7 @@ use tenfour_chaos::checks::health::{self, FailureTolerance, HealthSample};
 use tenfour_chaos::checks::register::{self, LinearizabilityVerdict};
 use tenfour_chaos::faults::InjectedFault;
 use tenfour_chaos::load::history::{
-    Action, Condition, ListedVersion, Outcome, Record, VisitorOperation, load, save,
+    Action, Condition, ListedVersion, OperationRecord, Outcome, VisitorOperation, load, save,
 };
 use tenfour_chaos::load::value::Value;
 use tenfour_chaos::schedule::FaultKind;
@@ -27,8 +27,8 @@ fn new_record(
     (start_us, end_us): (u64, u64),
     action: Action,
     outcome: Outcome,
-) -> Record {
-    Record {
+) -> OperationRecord {
+    OperationRecord {
         client: 1,
         endpoint: "test".to_owned(),
         key: key.to_owned(),
@@ -48,7 +48,7 @@ fn put_if(
     condition: Condition,
     interval: (u64, u64),
     outcome: Outcome,
-) -> Record {
+) -> OperationRecord {
     new_record(
         "k",
         interval,
@@ -61,11 +61,11 @@ fn put_if(
     )
 }
 
-fn put(value_number: u32, interval: (u64, u64)) -> Record {
+fn put(value_number: u32, interval: (u64, u64)) -> OperationRecord {
     put_if(value_number, Condition::None, interval, Outcome::Done)
 }
 
-fn put_with_unknown_outcome(value_number: u32, interval: (u64, u64)) -> Record {
+fn put_with_unknown_outcome(value_number: u32, interval: (u64, u64)) -> OperationRecord {
     put_if(value_number, Condition::None, interval, unknown_outcome())
 }
 
@@ -73,11 +73,11 @@ fn unknown_outcome() -> Outcome {
     Outcome::Unknown("no response".to_owned())
 }
 
-fn delete(interval: (u64, u64), outcome: Outcome) -> Record {
+fn delete(interval: (u64, u64), outcome: Outcome) -> OperationRecord {
     new_record("k", interval, Action::Delete, outcome)
 }
 
-fn get(observed_value_number: Option<u32>, interval: (u64, u64)) -> Record {
+fn get(observed_value_number: Option<u32>, interval: (u64, u64)) -> OperationRecord {
     new_record(
         "k",
         interval,
@@ -86,7 +86,7 @@ fn get(observed_value_number: Option<u32>, interval: (u64, u64)) -> Record {
     )
 }
 
-fn list(entries: &[(&str, u32)], interval: (u64, u64)) -> Record {
+fn list(entries: &[(&str, u32)], interval: (u64, u64)) -> OperationRecord {
     let entries = entries
         .iter()
         .map(|(key, value_number)| ((*key).to_owned(), numbered_value(*value_number)))
@@ -94,7 +94,7 @@ fn list(entries: &[(&str, u32)], interval: (u64, u64)) -> Record {
     new_record("", interval, Action::List, Outcome::Listed(entries))
 }
 
-fn violation_messages(history: &[Record]) -> Vec<String> {
+fn violation_messages(history: &[OperationRecord]) -> Vec<String> {
     check(history)
         .into_iter()
         .map(|violation| format!("{} {}", violation.invariant, violation.text))
@@ -102,16 +102,16 @@ fn violation_messages(history: &[Record]) -> Vec<String> {
 }
 
 #[track_caller]
-fn assert_accepted(history: &[Record]) {
+fn assert_accepted(history: &[OperationRecord]) {
     assert_eq!(violation_messages(history), [""; 0]);
 }
 
 #[track_caller]
-fn assert_single_violation(history: &[Record], expected_substring: &str) {
-    let actual_violations = violation_messages(history);
+fn assert_single_violation(history: &[OperationRecord], expected_substring: &str) {
+    let actual_messages = violation_messages(history);
     assert!(
-        actual_violations.len() == 1 && actual_violations[0].contains(expected_substring),
-        "got {actual_violations:?}, expected {expected_substring:?}"
+        actual_messages.len() == 1 && actual_messages[0].contains(expected_substring),
+        "got {actual_messages:?}, expected {expected_substring:?}"
     );
 }
 
@@ -287,12 +287,12 @@ fn violation_is_caught_among_many_unknown_outcomes() {
     }
     assert_accepted(&history);
     let end_us = 20_000;
-    let stale_read_history = [
+    let stale_read_records = [
         put(9001, (end_us, end_us + 1)),
         put(9002, (end_us + 2, end_us + 3)),
         get(Some(9001), (end_us + 4, end_us + 5)),
     ];
-    history.extend(stale_read_history);
+    history.extend(stale_read_records);
     assert_single_violation(&history, "not linearizable at GET");
 }
 
@@ -328,7 +328,8 @@ fn wrong_bytes_are_caught() {
 #[test]
 fn listing_must_include_stored_keys() {
     let base_history = [put(1, (0, 10))];
-    let history_with = |extra_records: &[Record]| [&base_history[..], extra_records].concat();
+    let history_with =
+        |extra_records: &[OperationRecord]| [&base_history[..], extra_records].concat();
     assert_accepted(&history_with(&[list(&[("k", 1)], (20, 30))]));
     assert_single_violation(&history_with(&[list(&[], (20, 30))]), "k: is missing");
     assert_accepted(&history_with(&[list(&[], (5, 30))]));
@@ -372,7 +373,7 @@ fn listing_must_not_include_stale_entries() {
     ]);
 }
 
-fn put_version(value_number: u32, interval: (u64, u64)) -> Record {
+fn put_version(value_number: u32, interval: (u64, u64)) -> OperationRecord {
     let action = Action::Put {
         value: numbered_value(value_number),
         condition: Condition::None,
@@ -381,7 +382,7 @@ fn put_version(value_number: u32, interval: (u64, u64)) -> Record {
     new_record("version/0", interval, action, Outcome::Done)
 }
 
-fn put_delete_marker(value_number: u32, interval: (u64, u64)) -> Record {
+fn put_delete_marker(value_number: u32, interval: (u64, u64)) -> OperationRecord {
     new_record(
         "version/0",
         interval,
@@ -390,7 +391,7 @@ fn put_delete_marker(value_number: u32, interval: (u64, u64)) -> Record {
     )
 }
 
-fn remove_version(version: Value, interval: (u64, u64), outcome: Outcome) -> Record {
+fn remove_version(version: Value, interval: (u64, u64), outcome: Outcome) -> OperationRecord {
     new_record(
         "version/0",
         interval,
@@ -402,7 +403,7 @@ fn remove_version(version: Value, interval: (u64, u64), outcome: Outcome) -> Rec
     )
 }
 
-fn get_latest_version(observed_value_number: Option<u32>, interval: (u64, u64)) -> Record {
+fn get_latest_version(observed_value_number: Option<u32>, interval: (u64, u64)) -> OperationRecord {
     new_record(
         "version/0",
         interval,
@@ -571,7 +572,7 @@ fn version_persists_until_removed() {
 
 #[test]
 fn removal_of_locked_version_is_caught() {
-    let put_record = |key| {
+    let put_record_for_key = |key| {
         let action = Action::Put {
             value: numbered_value(1),
             condition: Condition::None,
@@ -581,7 +582,7 @@ fn removal_of_locked_version_is_caught() {
     };
     let removal_history = |key, bypass_governance, outcome| {
         [
-            put_record(key),
+            put_record_for_key(key),
             new_record(
                 key,
                 (20, 30),
@@ -709,7 +710,7 @@ fn version_listing_must_be_complete() {
     // `ListLatest` lists the current objects of a versioned bucket. It is checked like a listing of
     // an unversioned bucket.
     let history_with_latest_listing = |entries: &[(&str, u32)]| {
-        let listing = Record {
+        let listing = OperationRecord {
             action: Action::ListLatest,
             ..list(entries, (80, 90))
         };
@@ -920,7 +921,7 @@ type ClientStep = (u8, u64, u64, u64, u8);
 ///
 /// Operation types: 0 and 1 are PUT, 2 is PUT if-none-match, 3 is PUT if-match, 4 is DELETE, and
 /// the rest are GET.
-fn simulate_register(steps_by_client: &[Vec<ClientStep>]) -> Vec<Record> {
+fn simulate_register(steps_by_client: &[Vec<ClientStep>]) -> Vec<OperationRecord> {
     let mut operations = Vec::new();
     let mut value_number = 0;
     for steps in steps_by_client {
@@ -951,12 +952,12 @@ fn simulate_register(steps_by_client: &[Vec<ClientStep>]) -> Vec<Record> {
         }
     }
     operations.sort_by_key(|(effect_time_us, number, ..)| (*effect_time_us, *number));
-    let (mut register_value, mut last_written_number) = (None, 1);
+    let (mut register_value, mut last_written_value_number) = (None, 1);
     let mut history = Vec::new();
     for (effect_time_us, value_number, operation_type, interval, is_response_lost) in operations {
         let condition = match operation_type {
             2 => Condition::Absent,
-            3 => Condition::Is(numbered_value(last_written_number)),
+            3 => Condition::Is(numbered_value(last_written_value_number)),
             _ => Condition::None,
         };
         let condition_holds = match condition {
@@ -981,7 +982,7 @@ fn simulate_register(steps_by_client: &[Vec<ClientStep>]) -> Vec<Record> {
         }
         if effect_time_us.is_some() && condition_holds && operation_type < 5 {
             register_value = (operation_type != 4).then(|| numbered_value(value_number));
-            last_written_number = value_number;
+            last_written_value_number = value_number;
         }
     }
     history
@@ -992,7 +993,7 @@ fn simulate_register(steps_by_client: &[Vec<ClientStep>]) -> Vec<Record> {
 ///
 /// Operation types: 0 and 1 are PUT, 2 adds a delete marker, 3 to 5 remove a version, and the rest
 /// are GET.
-fn simulate_versioned_key(steps_by_client: &[Vec<ClientStep>]) -> Vec<Record> {
+fn simulate_versioned_key(steps_by_client: &[Vec<ClientStep>]) -> Vec<OperationRecord> {
     let mut operations = Vec::new();
     let mut value_number = 0;
     for steps in steps_by_client {
@@ -1099,7 +1100,7 @@ proptest! {
     #[test]
     fn correct_register_history_is_accepted(clients in client_steps_strategy()) {
         let history = simulate_register(&clients);
-        let records: Vec<&Record> = history.iter().collect();
+        let records: Vec<&OperationRecord> = history.iter().collect();
         prop_assert_eq!(register::check_linearizability(&records), LinearizabilityVerdict::Linearizable);
     }
 
@@ -1122,7 +1123,7 @@ proptest! {
         history.push(put(90_000, (history_end_us, history_end_us + 1)));
         let has_unknown_delete = history.iter().any(|new_record| matches!(new_record.outcome, Outcome::Unknown(_)) && new_record.action == Action::Delete);
         history.push(new_record("k", (history_end_us + 2, history_end_us + 3), Action::Get, Outcome::Observed(stale_value)));
-        let records: Vec<&Record> = history.iter().collect();
+        let records: Vec<&OperationRecord> = history.iter().collect();
         let verdict = register::check_linearizability(&records);
         // A DELETE with an unknown outcome may take effect late, which would explain a read that
         // finds no object.
@@ -1290,33 +1291,29 @@ fn only_persistent_overstated_tolerance_is_a_violation() {
 fn healthy_status_during_write_outage_is_a_violation() {
     let interval_at_second =
         |second: u64| (second * MICROS_PER_SECOND, second * MICROS_PER_SECOND + 10);
-    let unknown_outcome_puts = |outage_secs: u64| {
+    let puts_during_outage = |outage_secs: u64| {
         (1..=outage_secs)
             .map(|second| put_with_unknown_outcome(1, interval_at_second(second)))
             .collect::<Vec<_>>()
     };
     let ok_samples = samples_for_claims(&[tolerance(3, 3, 0); 20]);
     let violation_count =
-        |samples: &[HealthSample], history: &[Record], faults: &[InjectedFault]| {
+        |samples: &[HealthSample], history: &[OperationRecord], faults: &[InjectedFault]| {
             health::check_health_samples(samples, history, faults).len()
         };
     assert_eq!(
-        violation_count(&ok_samples, &unknown_outcome_puts(15), &[]),
+        violation_count(&ok_samples, &puts_during_outage(15), &[]),
         1
     );
     assert_eq!(
-        violation_count(&ok_samples, &unknown_outcome_puts(5), &[]),
+        violation_count(&ok_samples, &puts_during_outage(5), &[]),
         0,
         "a short outage should not be a violation"
     );
     assert_eq!(
         violation_count(
             &ok_samples,
-            &[
-                unknown_outcome_puts(15),
-                vec![put(2, interval_at_second(8))]
-            ]
-            .concat(),
+            &[puts_during_outage(15), vec![put(2, interval_at_second(8))]].concat(),
             &[]
         ),
         0,
@@ -1325,7 +1322,7 @@ fn healthy_status_during_write_outage_is_a_violation() {
     let mut samples_with_one_unhealthy = ok_samples.clone();
     samples_with_one_unhealthy[8].is_ok = false;
     assert_eq!(
-        violation_count(&samples_with_one_unhealthy, &unknown_outcome_puts(15), &[]),
+        violation_count(&samples_with_one_unhealthy, &puts_during_outage(15), &[]),
         0
     );
     let injected_fault = |kind, victim: &str| InjectedFault {
@@ -1339,7 +1336,7 @@ fn healthy_status_during_write_outage_is_a_violation() {
     assert_eq!(
         violation_count(
             &ok_samples,
-            &unknown_outcome_puts(15),
+            &puts_during_outage(15),
             &[injected_fault(FaultKind::KillGateway, "test")]
         ),
         0,
@@ -1348,7 +1345,7 @@ fn healthy_status_during_write_outage_is_a_violation() {
     assert_eq!(
         violation_count(
             &ok_samples,
-            &unknown_outcome_puts(15),
+            &puts_during_outage(15),
             &[injected_fault(FaultKind::KillMany, "node-01")]
         ),
         1,

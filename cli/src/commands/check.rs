@@ -36,22 +36,22 @@ pub async fn run(session: &Session, required_tolerance: RequiredTolerance) -> Re
     let check_result = collect_health(session)
         .await
         .and_then(|health| evaluate_health(&health, required_tolerance));
-    let (line, json_result) = format_outcome(&check_result);
+    let (line, json_result) = format_check_result(&check_result);
     session.print(line);
     session.set_result(json_result);
     check_result.map(drop).map_err(|_| CheckFailed.into())
 }
 
-/// Formats the result of a check as an output line and as JSON. `outcome` holds a summary if the
+/// Formats the result of a check as an output line and as JSON. `check_result` holds a summary if the
 /// check passed, and the problems if it failed.
-pub fn format_outcome(outcome: &Result<String>) -> (String, Value) {
-    let (label, text) = match outcome {
+pub fn format_check_result(check_result: &Result<String>) -> (String, Value) {
+    let (label, text) = match check_result {
         Ok(summary) => ("OK", summary.clone()),
         Err(reason) => ("FAILED", format!("{reason:#}")),
     };
     (
         format!("{label}: {text}"),
-        json!({ "ok": outcome.is_ok(), "summary": text }),
+        json!({ "ok": check_result.is_ok(), "summary": text }),
     )
 }
 

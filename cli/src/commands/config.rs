@@ -144,11 +144,11 @@ fn create_cluster_files(arguments: &NewArguments) -> Result<()> {
         );
     }
     let host_names = expand_name_patterns(hosts).context("invalid --hosts")?;
-    let disk_count = expand_name_patterns(disks)
+    let disk_count_per_host = expand_name_patterns(disks)
         .context("invalid --disks")?
         .len();
-    if let Some(dir) = disks.iter().find(|dir| !dir.trim().starts_with('/')) {
-        bail!("--disks: {dir:?} is not an absolute path");
+    if let Some(disk_dir) = disks.iter().find(|dir| !dir.trim().starts_with('/')) {
+        bail!("--disks: {disk_dir:?} is not an absolute path");
     }
     let host_count = host_names.len();
     let replica_count = replicas.map_or(if host_count < 3 { 1 } else { 3 }, |count| count as usize);
@@ -159,7 +159,10 @@ fn create_cluster_files(arguments: &NewArguments) -> Result<()> {
         host_count.saturating_sub(gateways.map_or(host_count, |count| count as usize));
     let mut rng = rand::rng();
     let quote_as_toml = |text: &str| toml::Value::String(text.to_owned()).to_string();
-    let quoted_disk_dirs: Vec<String> = disks.iter().map(|dir| quote_as_toml(dir.trim())).collect();
+    let quoted_disk_dirs: Vec<String> = disks
+        .iter()
+        .map(|disk_dir| quote_as_toml(disk_dir.trim()))
+        .collect();
     let capacity_line = match capacity {
         Some(size) => {
             config::parse_capacity(size).context("invalid --capacity")?;
@@ -213,10 +216,10 @@ counters = "/run/tenfour/gateway.sock"    # for `tenfour top` and the exporter
         };
     }
     let shared_config = SharedConfig::from_table(config_text.parse()?)?;
-    let processes = validate_hosts(&shared_config, |host, role| {
-        shared_config.process_config(host, role)
+    let processes = validate_all_processes(&shared_config, |host, role| {
+        shared_config.expand_process_config(host, role)
     })?;
-    let disks_per_node = vec![disk_count; host_count];
+    let disks_per_node = vec![disk_count_per_host; host_count];
     fs::create_dir_all(dir).with_path(dir)?;
     create_master_key(&master_key_path)?;
     write_private_text(
@@ -332,7 +335,7 @@ fn parse_options(role: &str, options: Table) -> Result<Box<dyn Validate>> {
 /// Validates every process of every host, using `load_options` to get its options. Also checks for
 /// duplicate process or disk ids, and for port conflicts between the processes of a host. Returns a
 /// summary of each process.
-fn validate_hosts(
+fn validate_all_processes(
     shared_config: &SharedConfig,
     load_options: impl Fn(&Host, &'static str) -> Result<Table>,
 ) -> Result<Vec<ProcessSummary>> {
@@ -359,14 +362,14 @@ fn validate_hosts(
                 .chain([(role, options.get("id"))]);
             for (kind, id) in kinds_and_ids.filter_map(|(kind, id)| Some((kind, id?.as_integer()?)))
             {
-                if let Some(other_host) = host_by_kind_and_id.insert((kind, id), &host.name) {
+                if let Some(other_host_name) = host_by_kind_and_id.insert((kind, id), &host.name) {
                     let hint = if kind == "disk" {
                         ": remove `disk_ids` to let the nodes choose the ids"
                     } else {
                         ""
                     };
                     bail!(
-                        "{other_host} and {} both have a {kind} with the id {id}{hint}",
+                        "{other_host_name} and {} both have a {kind} with the id {id}{hint}",
                         host.name
                     );
                 }
@@ -389,17 +392,17 @@ fn check_config(arguments: &CheckArguments) -> Result<()> {
     let is_in_system_config_dir =
         std::path::absolute(file)?.parent() == Path::new(config::DEFAULT_SHARED_FILE_PATH).parent();
     let wants_local_checks = *local || host.is_some();
-    let validate_on_this_machine = |role, host: Option<&str>| {
-        let result =
-            parse_options(role, effective_options(role, file, host)?)?.validate_on_host(file);
+    let validate_on_this_machine = |role, host_name: Option<&str>| {
+        let result = parse_options(role, load_effective_options(role, file, host_name)?)?
+            .validate_on_host(file);
         result.with_context(|| format!("the {role} process cannot start on this machine"))
     };
     let processes = if SharedConfig::is_shared_file(&table) {
         let shared_config = SharedConfig::from_table(table)
-            .map_err(|error| config::with_hints(error, file))
+            .map_err(|error| config::add_hints_to_error(error, file))
             .with_context(error_context)?;
-        let processes = validate_hosts(&shared_config, |host, role| {
-            effective_options(role, file, Some(&host.name))
+        let processes = validate_all_processes(&shared_config, |host, role| {
+            load_effective_options(role, file, Some(&host.name))
         })?;
         if !json {
             print_processes(&processes);
@@ -433,7 +436,7 @@ fn check_config(arguments: &CheckArguments) -> Result<()> {
             () if table.contains_key("target") => "node",
             () => "gateway",
         };
-        let options = effective_options(role, file, None)?;
+        let options = load_effective_options(role, file, None)?;
         let process_config = parse_options(role, options.clone())?;
         process_config
             .validate_options()
@@ -489,7 +492,7 @@ fn show_options(arguments: &ShowArguments) -> Result<()> {
             .config
             .clone()
             .map_or_else(|| config::default_config_path(role), Ok)?;
-        effective_options(role, &path, arguments.host.as_deref())?
+        load_effective_options(role, &path, arguments.host.as_deref())?
     };
     if arguments.json {
         println!("{:#}", json!(options));
@@ -500,16 +503,19 @@ fn show_options(arguments: &ShowArguments) -> Result<()> {
 }
 
 /// Returns the options with which a process would run, including defaults.
-fn effective_options(role: &str, file: &Path, host: Option<&str>) -> Result<Table> {
-    fn load<T: ProcessFile + Serialize>(file: &Path, host: Option<&str>) -> Result<Table> {
+fn load_effective_options(role: &str, file: &Path, host_name: Option<&str>) -> Result<Table> {
+    fn load_as_table<T: ProcessFile + Serialize>(
+        file: &Path,
+        host_name: Option<&str>,
+    ) -> Result<Table> {
         Ok(Table::try_from(config::read_process_config::<T>(
-            file, host,
+            file, host_name,
         )?)?)
     }
     match role {
-        "meta" => load::<MetaFile>(file, host),
-        "node" => load::<NodeFile>(file, host),
-        _ => load::<GatewayFile>(file, host),
+        "meta" => load_as_table::<MetaFile>(file, host_name),
+        "node" => load_as_table::<NodeFile>(file, host_name),
+        _ => load_as_table::<GatewayFile>(file, host_name),
     }
 }
 

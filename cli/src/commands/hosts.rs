@@ -55,9 +55,9 @@ impl HostNames {
             .or_else(|| node.endpoints.iter().find_map(host_of_endpoint))
     }
 
-    /// Appends the host name to each node id in `sentence`. For example, `n3` becomes `n3 on
+    /// Appends the host name to each node id in `text`. For example, `n3` becomes `n3 on
     /// storage-3`.
-    pub fn append_host_names(&self, sentence: &str) -> String {
+    pub fn append_host_names(&self, text: &str) -> String {
         let is_separator = |character: char| " ,;:()".contains(character);
         let annotate_word = |word_with_separator: &str| {
             let word = word_with_separator.trim_end_matches(is_separator);
@@ -69,8 +69,7 @@ impl HostNames {
                 None => word_with_separator.to_owned(),
             }
         };
-        sentence
-            .split_inclusive(is_separator)
+        text.split_inclusive(is_separator)
             .map(annotate_word)
             .collect()
     }

@@ -197,46 +197,46 @@ async fn show_status(
     let import_statuses = loop {
         metadata.refresh_config().await?;
         let mut import_statuses = imports::fetch_statuses(&metadata).await;
-        import_statuses.retain(|import| bucket_name.is_none_or(|bucket| *bucket == import.bucket));
+        import_statuses.retain(|status| bucket_name.is_none_or(|bucket| *bucket == status.bucket));
         match import_statuses
             .iter()
-            .find(|import| should_wait && !import.progress.copy_scan.is_done)
+            .find(|status| should_wait && !status.progress.copy_scan.is_done)
         {
-            Some(import) => {
+            Some(status) => {
                 session.report_progress(|| {
-                    import
+                    status
                         .describe_problem()
-                        .unwrap_or_else(|| import.to_text())
+                        .unwrap_or_else(|| status.to_text())
                 });
             }
             None => break import_statuses,
         }
         tokio::time::sleep(WAIT_POLL_INTERVAL).await;
     };
-    let mut cancelled_buckets = buckets_with_cancelled_import(&metadata.config());
-    cancelled_buckets.retain(|name| bucket_name.is_none_or(|bucket| bucket == name));
-    for name in &cancelled_buckets {
+    let mut cancelled_bucket_names = buckets_with_cancelled_import(&metadata.config());
+    cancelled_bucket_names.retain(|name| bucket_name.is_none_or(|bucket| bucket == name));
+    for name in &cancelled_bucket_names {
         session.print(format!(
             "import into {name}: cancelled\n  {}",
             recorded_deletions_notice(name)
         ));
     }
     match bucket_name {
-        Some(bucket) if import_statuses.is_empty() && cancelled_buckets.is_empty() => {
+        Some(bucket) if import_statuses.is_empty() && cancelled_bucket_names.is_empty() => {
             bail!("the bucket {bucket} is not being imported")
         }
         None if import_statuses.is_empty() => outln!(session, "no bucket is being imported"),
         _ => import_statuses
             .iter()
-            .for_each(|import| print_status(session, import)),
+            .for_each(|status| print_status(session, status)),
     }
     session.set_result(json!({
         "imports": import_statuses.iter().map(ImportStatus::as_json).collect::<Vec<_>>(),
-        "cancelled": cancelled_buckets.iter().map(BucketName::as_str).collect::<Vec<_>>(),
+        "cancelled": cancelled_bucket_names.iter().map(BucketName::as_str).collect::<Vec<_>>(),
     }));
     let is_incomplete = import_statuses
         .iter()
-        .any(|import| import.state_label() == "incomplete")
+        .any(|status| status.state_label() == "incomplete")
         || (bucket_name.is_some() && import_statuses.is_empty());
     if should_wait && is_incomplete {
         return Err(CheckFailed.into());
@@ -271,7 +271,7 @@ async fn verify_and_print(
         session.report_progress(|| summarize_comparison(comparison));
     };
     let comparison = import
-        .verify(should_read_data, on_progress)
+        .compare_with_source(should_read_data, on_progress)
         .await
         .context("failed to compare the bucket with its source")?;
     for VersionDiscrepancy {

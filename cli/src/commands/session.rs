@@ -62,7 +62,7 @@ struct SessionState {
     access: ClusterAccess,
     metadata: OnceCell<Metadata>,
     event_sink: EventSink,
-    output: Mutex<OutputState>,
+    output_state: Mutex<OutputState>,
 }
 
 #[derive(Default)]
@@ -78,19 +78,22 @@ impl Session {
             access,
             metadata: OnceCell::new(),
             event_sink,
-            output: Mutex::default(),
+            output_state: Mutex::default(),
         }))
     }
 
-    fn lock_output(&self) -> MutexGuard<'_, OutputState> {
-        self.0.output.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_output_state(&self) -> MutexGuard<'_, OutputState> {
+        self.0
+            .output_state
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Sends `text` as output. Also keeps its lines, because they become the JSON result if the
     /// command does not call `set_result`.
     pub fn print(&self, text: impl Into<String>) {
         let text = text.into();
-        self.lock_output()
+        self.lock_output_state()
             .text_lines
             .extend(text.lines().map(str::to_owned));
         (self.0.event_sink)(CommandEvent::Output(text));
@@ -107,13 +110,13 @@ impl Session {
 
     /// Updates the progress line, at most once per `PROGRESS_INTERVAL`.
     pub fn report_progress(&self, format_text: impl FnOnce() -> String) {
-        let mut output = self.lock_output();
-        if output
+        let mut output_state = self.lock_output_state();
+        if output_state
             .last_progress_at
             .is_none_or(|reported_at| reported_at.elapsed() >= PROGRESS_INTERVAL)
         {
-            output.last_progress_at = Some(Instant::now());
-            drop(output);
+            output_state.last_progress_at = Some(Instant::now());
+            drop(output_state);
             (self.0.event_sink)(CommandEvent::Progress(format_text()));
         }
     }
@@ -121,7 +124,7 @@ impl Session {
     /// Sets the result that `--json` prints. If a command does not call this, the result is a JSON
     /// object whose `messages` field lists the printed lines.
     pub fn set_result(&self, result: Value) {
-        self.lock_output().has_json_result = true;
+        self.lock_output_state().has_json_result = true;
         (self.0.event_sink)(CommandEvent::Result(result));
     }
 
@@ -132,7 +135,7 @@ impl Session {
             text_lines,
             has_json_result,
             ..
-        } = std::mem::take(&mut *self.lock_output());
+        } = std::mem::take(&mut *self.lock_output_state());
         if has_succeeded && !has_json_result {
             (self.0.event_sink)(CommandEvent::Result(json!({ "messages": text_lines })));
         }
@@ -226,16 +229,16 @@ impl Session {
         key_settings.load_keys_config()
     }
 
-    /// Calls `work` with a gateway. If the command runs inside a gateway, that gateway is used.
+    /// Calls `use_gateway` with a gateway. If the command runs inside a gateway, that gateway is used.
     /// Otherwise a temporary gateway is started with `fabric` and `keys_config`.
     pub async fn with_gateway<T>(
         &self,
         fabric: Fabric,
         keys_config: KeysConfig,
-        work: impl AsyncFnOnce(&Gateway) -> Result<T>,
+        use_gateway: impl AsyncFnOnce(&Gateway) -> Result<T>,
     ) -> Result<T> {
         if let ClusterAccess::Gateway(gateway_context, _) = &self.0.access {
-            return work(&gateway_context.gateway).await;
+            return use_gateway(&gateway_context.gateway).await;
         }
         let cluster_section = self.cluster_section()?;
         let default_config = GatewayConfig::new(
@@ -250,7 +253,7 @@ impl Session {
                 pool_bytes: TEMPORARY_GATEWAY_POOL_BYTES,
                 ..default_config
             },
-            work,
+            use_gateway,
         )
         .await
     }
@@ -263,7 +266,7 @@ impl Session {
                 let counters = gateway_context.gateway.counters().snapshot().into_iter();
                 Some(
                     counters
-                        .chain(gateway_context.gateway.keys().master_key_metrics())
+                        .chain(gateway_context.gateway.key_manager().master_key_metrics())
                         .collect(),
                 )
             }
@@ -293,7 +296,7 @@ impl Session {
 
     /// Prompts the operator for a line of input. Fails inside a gateway, which has no terminal. The
     /// error then tells the caller to pass `confirm_flag` instead.
-    pub fn prompt(&self, prompt_text: &str, confirm_flag: &str) -> Result<String> {
+    pub fn prompt_for_line(&self, prompt_text: &str, confirm_flag: &str) -> Result<String> {
         if self.is_in_gateway() {
             bail!("nothing was changed; to confirm, run the command again with {confirm_flag}");
         }

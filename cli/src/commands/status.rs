@@ -83,7 +83,7 @@ pub async fn run(session: &Session, arguments: StatusArguments) -> Result<()> {
         print_counter_tables(session, counters);
     }
     if arguments.verbose {
-        report.print_internals(session);
+        report.print_verbose_details(session);
         if let Some(next_ids_text) = used_ids.to_text() {
             outln!(session, "\n{next_ids_text}");
         }
@@ -173,7 +173,7 @@ impl StatusReport {
         self.print_metadata_groups(session);
     }
 
-    fn print_internals(&self, session: &Session) {
+    fn print_verbose_details(&self, session: &Session) {
         let status = &self.overview.health.status;
         if let Some(counters) = &self.counters {
             print_counter_summary(session, counters);

@@ -140,7 +140,7 @@ pub struct UpArguments {
 }
 
 impl UpArguments {
-    fn cache_per_gateway(&self) -> Result<ByteSize> {
+    fn cache_size_per_gateway(&self) -> Result<ByteSize> {
         if let Some(size) = self.cache {
             return Ok(size);
         }
@@ -165,7 +165,7 @@ impl UpArguments {
             fabric: self.fabric.clone(),
             etag_algorithm: self.etag.clone(),
             codec: self.codec.clone(),
-            cache_size: self.cache_per_gateway()?,
+            cache_size: self.cache_size_per_gateway()?,
             credentials: validate_root_credentials(
                 self.access_key.as_deref(),
                 self.secret_key.as_deref(),
@@ -173,10 +173,10 @@ impl UpArguments {
             segment_size: self.segment,
             metadata_backup_every: self.metadata_backup_every,
             lifecycle_day: Period(validate_lifecycle_day(self.lifecycle_day)?),
-            encrypt: self.encrypt,
+            encrypt_by_default: self.encrypt,
             sse_c_without_tls: self.sse_c_without_tls,
             sigv2_mode: self.sigv2.clone(),
-            event_destinations: self.read_notification_targets()?,
+            event_targets: self.read_notification_targets()?,
             kms: self
                 .kms
                 .as_deref()
@@ -202,8 +202,8 @@ impl UpArguments {
         let Some(events_path) = &self.events else {
             return Ok(Vec::new());
         };
-        let mut targets = config::read_toml_file::<EventsFile>(events_path)?.events;
-        for target in &mut targets {
+        let mut notification_targets = config::read_toml_file::<EventsFile>(events_path)?.events;
+        for target in &mut notification_targets {
             target.token_file = target
                 .token_file
                 .as_deref()
@@ -211,7 +211,7 @@ impl UpArguments {
                 .transpose()?;
             target.to_named_target()?;
         }
-        Ok(targets)
+        Ok(notification_targets)
     }
 
     /// Validates the TLS files and makes their paths absolute. Symlinks are not resolved, because a
@@ -269,11 +269,11 @@ fn print_welcome(cluster: &LocalCluster) {
     let region = &cluster.layout.plan.region;
     let endpoints = cluster.s3_endpoints();
     let first_endpoint = endpoints.first().map_or("", String::as_str);
-    let rdma_endpoints = cluster.rdma_endpoints().join("  ");
-    let rdma_line = if rdma_endpoints.is_empty() {
-        rdma_endpoints
+    let rdma_endpoints_text = cluster.rdma_endpoints().join("  ");
+    let rdma_line = if rdma_endpoints_text.is_empty() {
+        rdma_endpoints_text
     } else {
-        format!("  over RDMA   {rdma_endpoints}\n")
+        format!("  over RDMA   {rdma_endpoints_text}\n")
     };
     let console_line = cluster
         .layout

@@ -59,7 +59,7 @@ pub async fn run(arguments: DemoArguments) -> Result<()> {
 }
 
 fn validate_files(paths: &[PathBuf]) -> Result<()> {
-    let mut has_data = paths.is_empty();
+    let mut has_data_to_store = paths.is_empty();
     for path in paths {
         let metadata = path
             .metadata()
@@ -67,9 +67,9 @@ fn validate_files(paths: &[PathBuf]) -> Result<()> {
         if !metadata.is_file() {
             bail!("{} is not a file", path.display());
         }
-        has_data |= metadata.len() > 0;
+        has_data_to_store |= metadata.len() > 0;
     }
-    if !has_data {
+    if !has_data_to_store {
         bail!(
             "the files are empty, so the demo cannot show recovery from lost shards: pass a file \
              with data"

@@ -52,32 +52,32 @@ async fn read_and_verify_batch(
     objects: &[StoredObject],
 ) -> Result<String> {
     let patterns: Vec<Pattern> = objects.iter().map(pattern_of).collect::<Result<_>>()?;
-    let items: Vec<GetItem> = objects
+    let get_requests: Vec<GetItem> = objects
         .iter()
         .map(|object| GetItem::new(object.key.as_str()))
         .collect();
     let total_bytes: u64 = patterns.iter().map(Pattern::len).sum();
     let buffer = client.buffer(total_bytes as usize).await?;
     let started_at = Instant::now();
-    let (buffer, batch_result) = client.get_many(bucket, &items, buffer).await;
+    let (buffer, batch_result) = client.get_many(bucket, &get_requests, buffer).await;
     let elapsed_ms = started_at.elapsed().as_secs_f64() * 1e3;
     let (batch, buffer) = (
         batch_result?,
         buffer.context("the batch read (get_many) did not return its buffer")?,
     );
-    for ((item, result), pattern) in items.iter().zip(batch.items).zip(patterns) {
+    for ((get_request, result), pattern) in get_requests.iter().zip(batch.items).zip(patterns) {
         let item_result =
-            result.with_context(|| format!("failed to read object {:?}", item.key))?;
+            result.with_context(|| format!("failed to read object {:?}", get_request.key))?;
         ensure!(
             item_result.bytes as u64 == pattern.len()
                 && pattern.matches(0, &buffer[item_result.span()]),
             "object {:?} differs from what was stored",
-            item.key
+            get_request.key
         );
     }
     Ok(format!(
         "{} objects in one call, {elapsed_ms:.1} ms",
-        items.len()
+        get_requests.len()
     ))
 }
 

@@ -60,7 +60,7 @@ pub(super) async fn run_demo_steps(
             "  {} {:<58} {}",
             if check.passed { '✔' } else { '✘' },
             check.label,
-            check.detail
+            check.result_text
         );
     }
     let failed_count = check_results.iter().filter(|check| !check.passed).count();
@@ -75,7 +75,7 @@ pub(super) async fn run_demo_steps(
 
 struct CheckResult {
     label: String,
-    detail: String,
+    result_text: String,
     passed: bool,
 }
 
@@ -113,10 +113,10 @@ impl<'a> DemoRun<'a> {
             segment_size: ByteSize::from_mib(32),
             metadata_backup_every: Period::default(),
             lifecycle_day: defaults::lifecycle_day(),
-            encrypt: false,
+            encrypt_by_default: false,
             sse_c_without_tls: false,
             sigv2_mode: defaults::sigv2(),
-            event_destinations: Vec::new(),
+            event_targets: Vec::new(),
             audit_log_path: None,
             master_key_file: None,
             kms: Vec::new(),
@@ -289,7 +289,7 @@ impl<'a> DemoRun<'a> {
         }
         progress_bar.finish_and_clear();
         let elapsed_seconds = started_at.elapsed().as_secs_f64();
-        let detail = format!(
+        let result_text = format!(
             "{} object{}, {}, {:.0} MB/s",
             objects.len(),
             if objects.len() == 1 { "" } else { "s" },
@@ -297,7 +297,7 @@ impl<'a> DemoRun<'a> {
             total_bytes as f64 / 1e6 / elapsed_seconds
         );
         self.verification_input.objects.extend(objects);
-        self.record_check(check_label, true, detail);
+        self.record_check(check_label, true, result_text);
         Ok(())
     }
 
@@ -382,11 +382,11 @@ impl<'a> DemoRun<'a> {
             }
             killed_node_labels.push(format!("{} ({pid})", node.name));
         }
-        let detail = format!("dead: {}", killed_node_labels.join(", "));
+        let result_text = format!("dead: {}", killed_node_labels.join(", "));
         self.record_check(
             "4 of 14 nodes killed by SIGKILL",
             killed_node_labels.len() == NODES_TO_KILL,
-            detail,
+            result_text,
         );
         Ok(victim_indexes)
     }
@@ -430,13 +430,13 @@ impl<'a> DemoRun<'a> {
             &output.stderr
         };
         let output_text = String::from_utf8_lossy(output_bytes);
-        let detail = format!(
+        let result_text = format!(
             "{}, {}, {:.0} MB/s, {page_cache_note}",
             output_text.trim(),
             ByteSize(total_bytes),
             total_bytes as f64 / 1e6 / elapsed_seconds
         );
-        self.record_check(check_label, output.status.success(), detail);
+        self.record_check(check_label, output.status.success(), result_text);
         Ok(())
     }
 
@@ -445,7 +445,7 @@ impl<'a> DemoRun<'a> {
         let rdma_endpoint = rdma_endpoints
             .first()
             .context("the gateway has no shared-memory socket")?;
-        let detail = native_reads::read_and_verify_objects(
+        let result_text = native_reads::read_and_verify_objects(
             &rdma_endpoint.socket_path,
             &self.verification_input,
             objects,
@@ -454,16 +454,19 @@ impl<'a> DemoRun<'a> {
         self.record_check(
             "a batch and one-sided reads with 4 nodes dead",
             true,
-            detail,
+            result_text,
         );
         Ok(())
     }
 
-    fn record_check(&mut self, label: &str, passed: bool, detail: String) {
-        println!("{} {label}: {detail}", if passed { '✔' } else { '✘' });
+    fn record_check(&mut self, check_label: &str, passed: bool, result_text: String) {
+        println!(
+            "{} {check_label}: {result_text}",
+            if passed { '✔' } else { '✘' }
+        );
         self.results.push(CheckResult {
-            label: label.to_owned(),
-            detail,
+            label: check_label.to_owned(),
+            result_text,
             passed,
         });
     }

@@ -6,20 +6,20 @@ use std::path::Path;
 use std::process::{Command, Output};
 use tenfour_daemon::config::Credentials;
 
-fn run_bench(arguments: &[&str]) -> (String, Output) {
+fn run_bench(bench_args: &[&str]) -> (String, Output) {
     let output = Command::new(tenfour_binary())
         .arg("bench")
-        .args(arguments)
+        .args(bench_args)
         .output()
         .expect("failed to run tenfour bench");
     (String::from_utf8_lossy(&output.stdout).into_owned(), output)
 }
 
-fn run_bench_expecting_success(arguments: &[&str]) -> String {
-    let (stdout, output) = run_bench(arguments);
+fn run_bench_expecting_success(bench_args: &[&str]) -> String {
+    let (stdout, output) = run_bench(bench_args);
     assert!(
         output.status.success(),
-        "{arguments:?}: {}",
+        "{bench_args:?}: {}",
         String::from_utf8_lossy(&output.stderr)
     );
     stdout
@@ -153,7 +153,7 @@ fn rdma_bench_compares_with_http() {
             }
         }
     }
-    let open_handle_args = [
+    let open_object_bench_args = [
         "rdma", "--data", &data_dir, "--fabric", "shm", "--open", "2MiB",
     ];
     let short_run_args = [
@@ -167,7 +167,7 @@ fn rdma_bench_compares_with_http() {
         &json_path_arg,
     ];
     let stdout =
-        run_bench_expecting_success(&[open_handle_args.as_slice(), &short_run_args].concat());
+        run_bench_expecting_success(&[open_object_bench_args.as_slice(), &short_run_args].concat());
     let results = read_results(&json_path);
     let rows = results["rows"].as_array().expect("rows");
     for method in ["memcpy", "http, GET", "shm, request", "shm, one-sided copy"] {
@@ -370,17 +370,17 @@ fn training_bench_runs_over_http_and_shm_and_reuses_data() {
                 (&300.into(), &19.into())
             );
         }
-        let (images_row, shards_row) = (find_row("images"), find_row("shards"));
+        let (images_row, tar_shards_row) = (find_row("images"), find_row("shards"));
         assert_eq!(
             (&images_row["operations"], &images_row["requests"]),
             (&300.into(), &300.into())
         );
         assert_eq!(
-            (&shards_row["operations"], &shards_row["requests"]),
+            (&tar_shards_row["operations"], &tar_shards_row["requests"]),
             (&300.into(), &4.into())
         );
         assert!(
-            shards_row["bytes"].as_u64() > images_row["bytes"].as_u64(),
+            tar_shards_row["bytes"].as_u64() > images_row["bytes"].as_u64(),
             "the bytes read from tar shards should include the tar headers"
         );
         assert!(
@@ -469,9 +469,9 @@ fn training_bench_runs_over_http_and_shm_and_reuses_data() {
 
 #[test]
 fn missing_or_invalid_bench_arguments_are_reported() {
-    let stderr_of_failed_run = |arguments: &[&str]| {
-        let output = run_bench(arguments).1;
-        assert!(!output.status.success(), "{arguments:?}");
+    let stderr_of_failed_run = |bench_args: &[&str]| {
+        let output = run_bench(bench_args).1;
+        assert!(!output.status.success(), "{bench_args:?}");
         String::from_utf8_lossy(&output.stderr).into_owned()
     };
     assert!(stderr_of_failed_run(&["rdma"]).contains("--data DIR"));

@@ -237,7 +237,7 @@ fn unmodified_s3_clients_work() {
         Pattern::new(9, 30 << 20).to_bytes(),
     )
     .expect("failed to write the large test file");
-    let run_aws_s3 = |arguments: &[&str]| {
+    let run_aws_s3 = |s3_args: &[&str]| {
         let output = Command::new(&aws_cli)
             .args([
                 "--endpoint-url",
@@ -248,7 +248,7 @@ fn unmodified_s3_clients_work() {
                 "20",
                 "s3",
             ])
-            .args(arguments)
+            .args(s3_args)
             .current_dir(temp_dir.path())
             .env("AWS_ACCESS_KEY_ID", &credentials.access_key)
             .env("AWS_SECRET_ACCESS_KEY", &credentials.secret_key)
@@ -608,7 +608,7 @@ fn exporter_reports_cluster_state() {
             .expect("put");
     });
     let (mut exporter, exporter_address) = cluster.start_exporter();
-    let metric_value = |name: &str| {
+    let metric_value = |series_name: &str| {
         let metrics_response = http_get(&exporter_address, "/metrics");
         assert!(
             metrics_response.starts_with("HTTP/1.1 200") && metrics_response.ends_with("# EOF\n"),
@@ -616,7 +616,7 @@ fn exporter_reports_cluster_state() {
         );
         let value_text = metrics_response
             .lines()
-            .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+            .find_map(|line| line.strip_prefix(series_name)?.strip_prefix(' '));
         value_text.map(|value| value.parse::<f64>().expect("a number"))
     };
     assert_eq!(metric_value("tenfour_metadata_answers"), Some(1.0));
@@ -748,10 +748,10 @@ fn status_check_fails_if_fault_tolerance_is_too_low() {
 fn only_enabled_owner_or_root_with_current_secret_can_read() {
     let temp_dir = TestDirectory::new();
     let cluster = TestCluster::start(&temp_dir, 2, &["--nodes", "3"]);
-    let run_admin = |arguments: &[&str]| {
+    let run_admin = |admin_args: &[&str]| {
         let output = Command::new(tenfour_binary())
             .arg("admin")
-            .args(arguments)
+            .args(admin_args)
             .arg("--data")
             .arg(&cluster.data_dir)
             .output()

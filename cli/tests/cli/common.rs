@@ -101,13 +101,13 @@ impl TestCluster {
         }
         let credentials = config::read_toml_file(&data_dir.join("credentials"))
             .map_err(|error| error.to_string())?;
-        let endpoints = (0..gateway_count)
+        let s3_endpoints = (0..gateway_count)
             .map(|gateway_index| format!("http://127.0.0.1:{}", first_port + gateway_index))
             .collect();
         Ok(Self {
             data_dir,
             credentials,
-            endpoints,
+            endpoints: s3_endpoints,
             up_process,
             _stdout: stdout,
         })
@@ -163,7 +163,7 @@ impl TestCluster {
     /// Scans `/proc` for this cluster's processes with the given role. Returns the pid and
     /// configuration file path of each.
     fn find_processes(&self, role: &str) -> Vec<(u32, PathBuf)> {
-        let mut processes = Vec::new();
+        let mut pids_and_config_paths = Vec::new();
         for entry in std::fs::read_dir("/proc").expect("/proc").flatten() {
             let Some(pid) = entry
                 .file_name()
@@ -177,10 +177,10 @@ impl TestCluster {
             let args: Vec<&str> = cmdline.split('\0').collect();
             let config_path = args.get(3).map(PathBuf::from).unwrap_or_default();
             if args.get(1) == Some(&role) && config_path.starts_with(&self.data_dir) {
-                processes.push((pid, config_path));
+                pids_and_config_paths.push((pid, config_path));
             }
         }
-        processes
+        pids_and_config_paths
     }
 
     /// Returns the process's log, or an empty string if the log cannot be read.
@@ -307,12 +307,13 @@ pub fn http_get(address: &str, path: &str) -> String {
     response
 }
 
-/// Returns the first of `count` consecutive free ports.
-pub fn first_free_port(count: u16) -> u16 {
+/// Returns the first of `port_count` consecutive free ports.
+pub fn first_free_port(port_count: u16) -> u16 {
     (0..1000)
         .map(|_| rand::random_range(10_000..19_000u16))
         .find(|first_port| {
-            (0..count).all(|offset| TcpListener::bind(("127.0.0.1", first_port + offset)).is_ok())
+            (0..port_count)
+                .all(|offset| TcpListener::bind(("127.0.0.1", first_port + offset)).is_ok())
         })
         .expect("failed to find consecutive free ports")
 }

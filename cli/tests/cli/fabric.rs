@@ -5,7 +5,7 @@ use crate::common::{TestCluster, TestDirectory, block_on, find_python_tool, tenf
 use std::process::Command;
 use tenfour_client::Pattern;
 
-fn transport_header_of_get(cluster: &TestCluster, key: &str) -> String {
+fn fetch_transport_header(cluster: &TestCluster, key: &str) -> String {
     let client = cluster.client(0, "moved");
     let response = block_on(async move { client.get(key, None).await.expect("get") });
     response.headers()["x-tenfour-transport"]
@@ -52,7 +52,7 @@ fn transport_used_is_reported() {
         );
         put_and_verify(&cluster, "object");
         assert_eq!(
-            transport_header_of_get(&cluster, "object"),
+            fetch_transport_header(&cluster, "object"),
             format!("http; fabric={expected_transport}")
         );
         let gateway_counters = &status_json(&cluster)["gateways"];
@@ -77,17 +77,17 @@ fn transport_used_is_reported() {
 #[test]
 fn unavailable_fabric_is_reported_before_startup() {
     let temp_dir = TestDirectory::new();
-    let startup_error_for = |arguments: &[&str]| {
+    let startup_error_for = |up_args: &[&str]| {
         let data_dir = temp_dir.path().join("never");
         let output = Command::new(tenfour_binary())
             .args(["up", "--data"])
             .arg(&data_dir)
-            .args(arguments)
+            .args(up_args)
             .output()
             .expect("failed to run tenfour up");
         assert!(
             !output.status.success() && !data_dir.exists(),
-            "{arguments:?}"
+            "{up_args:?}"
         );
         String::from_utf8_lossy(&output.stderr).into_owned()
     };

@@ -18,20 +18,20 @@ const OBJECT_BYTES: u64 = 11 << 20;
 /// point in the code that handles a PUT.
 struct CrashingGateway {
     child: Child,
-    endpoint: String,
+    endpoint_url: String,
     config_path: PathBuf,
 }
 
 impl CrashingGateway {
-    fn start(cluster: &TestCluster, test_dir: &TestDirectory, failpoint: &str) -> Self {
-        Self::start_with_name("armed", cluster, test_dir, failpoint)
+    fn start(cluster: &TestCluster, test_dir: &TestDirectory, failpoint_name: &str) -> Self {
+        Self::start_with_name("armed", cluster, test_dir, failpoint_name)
     }
 
     fn start_with_name(
         gateway_name: &str,
         cluster: &TestCluster,
         test_dir: &TestDirectory,
-        failpoint: &str,
+        failpoint_name: &str,
     ) -> Self {
         let mut config: GatewayFile =
             config::read_toml_file(&cluster.data_dir.join("gateway-1/config.toml"))
@@ -47,7 +47,7 @@ impl CrashingGateway {
         let mut child = Command::new(tenfour_binary())
             .args(["gateway", "--end-with-stdin", "--config"])
             .arg(&config_path)
-            .env("TENFOUR_STOP_AT", failpoint)
+            .env("TENFOUR_STOP_AT", failpoint_name)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
@@ -60,7 +60,7 @@ impl CrashingGateway {
         assert_eq!(first_line.trim(), "tenfour: ready");
         Self {
             child,
-            endpoint: format!("http://{}", config.listen),
+            endpoint_url: format!("http://{}", config.listen),
             config_path,
         }
     }
@@ -103,7 +103,7 @@ fn duplicate_gateway_name_is_reported() {
         CrashingGateway::start_with_name("gateway-1", &cluster, &test_dir, "nowhere");
     let credentials = &cluster.credentials;
     let duplicate_gateway_client = S3::new(
-        &duplicate_gateway.endpoint,
+        &duplicate_gateway.endpoint_url,
         "us-east-1",
         "shared",
         &credentials.access_key,
@@ -188,7 +188,7 @@ fn put_is_atomic_at_every_gateway_crash_point() {
                 let gateway = CrashingGateway::start(&cluster, &test_dir, &failpoint);
                 let credentials = &cluster.credentials;
                 let crashing_client = S3::new(
-                    &gateway.endpoint,
+                    &gateway.endpoint_url,
                     "us-east-1",
                     "crash",
                     &credentials.access_key,
@@ -369,7 +369,7 @@ fn wait_until_traced(pids: &[u32]) {
 /// call.
 fn count_flushed_nodes(
     strace_log: &str,
-    pids: &[u32],
+    node_pids: &[u32],
     started_at: f64,
     responded_at: f64,
 ) -> usize {
@@ -380,11 +380,11 @@ fn count_flushed_nodes(
             let (_, duration_text) = line.trim_end().strip_suffix('>')?.rsplit_once("= 0 <")?;
             let mut fields = line.split_whitespace();
             let thread_id: u32 = fields.next()?.parse().ok()?;
-            let timestamp: f64 = fields.next()?.parse().ok()?;
+            let timestamp_seconds: f64 = fields.next()?.parse().ok()?;
             let completed_at = if line.contains("resumed") {
-                timestamp
+                timestamp_seconds
             } else {
-                timestamp + duration_text.parse::<f64>().ok()?
+                timestamp_seconds + duration_text.parse::<f64>().ok()?
             };
             (started_at..=responded_at)
                 .contains(&completed_at)
@@ -394,7 +394,8 @@ fn count_flushed_nodes(
     let is_thread_of = |thread_id: u32, pid: u32| {
         std::path::Path::new(&format!("/proc/{pid}/task/{thread_id}")).exists()
     };
-    pids.iter()
+    node_pids
+        .iter()
         .filter(|pid| {
             flushing_thread_ids
                 .iter()

@@ -76,10 +76,10 @@ async fn fill_cluster(client: S3, first_object_number: u64) -> Vec<u64> {
     panic!("the disks never filled up");
 }
 
-fn run_status(cluster: &TestCluster, arguments: &[&str]) -> String {
+fn run_status(cluster: &TestCluster, status_args: &[&str]) -> String {
     let output = Command::new(tenfour_binary())
         .arg("status")
-        .args(arguments)
+        .args(status_args)
         .arg("--data")
         .arg(&cluster.data_dir)
         .output();

@@ -12,7 +12,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tenfour_client::{Pattern, S3};
-use tenfour_daemon::config::{self, MetaFile, Plan};
+use tenfour_daemon::config::{self, LocalClusterPlan, MetaFile};
 use tenfour_types::Shape;
 
 const OBJECT_COUNT: u64 = 200;
@@ -266,8 +266,9 @@ fn node_removed_via_config_option_is_not_restarted() {
     );
     cluster.stop();
     let cluster = TestCluster::start(&temp_dir, 1, &[]);
-    let cluster_plan: Plan = config::read_toml_file(&cluster.data_dir.join("cluster.toml"))
-        .expect("failed to read cluster.toml");
+    let cluster_plan: LocalClusterPlan =
+        config::read_toml_file(&cluster.data_dir.join("cluster.toml"))
+            .expect("failed to read cluster.toml");
     assert_eq!(cluster_plan.node_ids(), [1, 2, 3]);
     assert_eq!(cluster.pids_by_role("node").len(), 3);
 }
@@ -327,13 +328,16 @@ fn metadata_replica_moves_to_another_machine() {
             .expect("failed to start the new replica"),
     );
     let started_at = Instant::now();
-    let output = loop {
+    let replace_output = loop {
         match run_admin_replica(&["replace", "1", &replica_address]) {
             Ok(text) => break text,
             Err(error) => assert!(started_at.elapsed() < WAIT_TIMEOUT, "{error}"),
         }
     };
-    assert!(output.contains("has replaced 1 as a voter"), "{output}");
+    assert!(
+        replace_output.contains("has replaced 1 as a voter"),
+        "{replace_output}"
+    );
 
     // Pause replica 1, which is no longer a member. The cluster must still tolerate the loss of one
     // of its three current members, so replica 2 is also paused below.

@@ -136,7 +136,7 @@ async fn assert_reads_while_gateway_is_paused(
     assert_eq!(handle.mode(), expected_mode);
 }
 
-async fn wait_for_status(cluster: &TestCluster, condition: impl Fn(&str) -> bool) {
+async fn wait_for_status(cluster: &TestCluster, is_expected_status: impl Fn(&str) -> bool) {
     let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         let mut command = Command::new(tenfour_binary());
@@ -145,7 +145,7 @@ async fn wait_for_status(cluster: &TestCluster, condition: impl Fn(&str) -> bool
             .arg(&cluster.data_dir)
             .output();
         let status_text = String::from_utf8(output.unwrap().stdout).unwrap();
-        if condition(&status_text) {
+        if is_expected_status(&status_text) {
             return;
         }
         assert!(Instant::now() < deadline, "{status_text}");

@@ -62,12 +62,12 @@ fn is_fully_redundant(status: &serde_json::Value) -> bool {
 fn wait_for_status(
     cluster: &TestCluster,
     awaited_state: &str,
-    condition: impl Fn(&serde_json::Value) -> bool,
+    is_expected_status: impl Fn(&serde_json::Value) -> bool,
 ) -> serde_json::Value {
     let started_at = Instant::now();
     loop {
         let status = status(cluster);
-        if condition(&status) {
+        if is_expected_status(&status) {
             return status;
         }
         assert!(

@@ -31,14 +31,14 @@ struct NamedHostCluster {
 }
 
 impl NamedHostCluster {
-    fn file_path(&self, name: &str) -> PathBuf {
-        self.dir.path().join(name)
+    fn file_path(&self, file_name: &str) -> PathBuf {
+        self.dir.path().join(file_name)
     }
 
-    fn write_file(&self, name: &str, text: &str) {
+    fn write_file(&self, file_name: &str, text: &str) {
         // Overwrite the file in place. If it were replaced by a rename, the bind mount would keep
         // showing the old file.
-        std::fs::write(self.file_path(name), text).expect("failed to write the file");
+        std::fs::write(self.file_path(file_name), text).expect("failed to write the file");
     }
 
     /// Replaces the entries of the hosts file.
@@ -88,9 +88,9 @@ impl NamedHostCluster {
         self.wait_for(role, || self.read_log(role).contains("tenfour: ready"));
     }
 
-    fn wait_for(&self, awaited_state: &str, condition: impl Fn() -> bool) {
+    fn wait_for(&self, awaited_state: &str, is_done: impl Fn() -> bool) {
         let started_at = Instant::now();
-        while !condition() {
+        while !is_done() {
             let logs = ["meta.log", "node.log", "gateway.log"]
                 .map(|log_name| std::fs::read_to_string(self.file_path(log_name)));
             assert!(
@@ -120,7 +120,7 @@ fn stop_process(mut process: ChildGuard) {
     assert!(process.0.wait().expect("the process should exit").success());
 }
 
-fn write_cluster_files() -> NamedHostCluster {
+fn configure_cluster() -> NamedHostCluster {
     let cluster = NamedHostCluster {
         dir: TestDirectory::new(),
         first_port: first_free_port(3),
@@ -169,7 +169,7 @@ fn processes_wait_for_host_names_and_follow_address_changes() {
         eprintln!("SKIPPED: only root can mount a file");
         return;
     }
-    let cluster = write_cluster_files();
+    let cluster = configure_cluster();
     cluster.write_hosts("");
     let replica_config_path = cluster.file_path("meta").display().to_string();
     let unresolved_start_output = cluster

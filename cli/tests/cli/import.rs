@@ -51,14 +51,14 @@ impl ImportFixture {
         serde_json::from_slice(&output.stdout).expect("JSON")
     }
 
-    fn start_client_phase(&self, phase: &str) -> ChildGuard {
+    fn start_client_phase(&self, phase_name: &str) -> ChildGuard {
         let credentials = &self.cluster.credentials;
         let child = Command::new(&self.python_path)
             .arg(concat!(
                 env!("CARGO_MANIFEST_DIR"),
                 "/tests/import_clients.py"
             ))
-            .arg(phase)
+            .arg(phase_name)
             .arg(self.minio.path().join("model.pickle"))
             .args([
                 self.minio.endpoint.as_str(),
@@ -76,15 +76,15 @@ impl ImportFixture {
         ChildGuard(child.expect("failed to run Python"))
     }
 
-    fn run_client_phase(&self, phase: &str) {
+    fn run_client_phase(&self, phase_name: &str) {
         let status = self
-            .start_client_phase(phase)
+            .start_client_phase(phase_name)
             .0
             .wait()
             .expect("an exit status");
         assert!(
             status.success(),
-            "the {phase} phase of import_clients.py failed"
+            "the {phase_name} phase of import_clients.py failed"
         );
     }
 
@@ -142,12 +142,12 @@ impl ImportFixture {
         });
     }
 
-    /// Repeats the tenfour command in `command_line` until its JSON output satisfies `condition`.
-    fn poll_command_until(&self, command_line: &str, condition: impl Fn(&Value) -> bool) {
+    /// Repeats the tenfour command in `command_line` until its JSON output satisfies `is_expected_output`.
+    fn poll_command_until(&self, command_line: &str, is_expected_output: impl Fn(&Value) -> bool) {
         let started_at = Instant::now();
         loop {
             let json_output = self.tenfour(command_line);
-            if condition(&json_output) {
+            if is_expected_output(&json_output) {
                 return;
             }
             assert!(
@@ -174,8 +174,8 @@ fn minio_is_imported_while_clients_work_and_gateways_are_killed() {
     };
     fixture.run_client_phase("populate");
     let minio_endpoint = fixture.minio.endpoint.clone();
-    let import_start_command = |bucket: &str, options: &str| {
-        format!("import start --from {minio_endpoint} --bucket {bucket} {options}")
+    let import_start_command = |bucket: &str, extra_args: &str| {
+        format!("import start --from {minio_endpoint} --bucket {bucket} {extra_args}")
     };
     assert!(
         !fixture

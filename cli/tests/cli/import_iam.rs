@@ -141,20 +141,25 @@ fn create_identities(minio: &MinioServer) -> Vec<&'static str> {
 }
 
 /// Runs `tenfour import iam`. Returns whether it succeeded, and its JSON report.
-fn run_import_iam(cluster: &TestCluster, archive_path: &Path, options: &[&str]) -> (bool, Value) {
+fn run_import_iam(
+    cluster: &TestCluster,
+    archive_path: &Path,
+    extra_args: &[&str],
+) -> (bool, Value) {
     let output = Command::new(tenfour_binary())
         .args(["import", "iam", "--json", "--data"])
         .args([&cluster.data_dir, archive_path])
-        .args(options)
+        .args(extra_args)
         .output()
         .expect("failed to run the command");
-    let report = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
+    let import_report =
+        serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
     assert!(!String::from_utf8_lossy(&output.stdout).contains(SECRET_KEY));
-    (output.status.success(), report)
+    (output.status.success(), import_report)
 }
 
 #[test]
-fn imported_keys_have_the_rights_that_they_had_in_minio() {
+fn imported_keys_keep_minio_permissions() {
     let test_dir = TestDirectory::new();
     let (Some(python), Some(minio)) = (find_python_tool("python"), MinioServer::start()) else {
         return;

@@ -53,8 +53,8 @@ struct SimulatedHosts(TestDirectory);
 impl SimulatedHosts {
     fn new() -> Self {
         let hosts = Self(TestDirectory::new());
-        for host in ["meta-1", "meta-2", "meta-3", "store"] {
-            let config_dir = hosts.config_dir(host);
+        for host_name in ["meta-1", "meta-2", "meta-3", "store"] {
+            let config_dir = hosts.config_dir(host_name);
             fs::create_dir(&config_dir).expect("failed to create the host's directory");
             let write_file = |name: &str, text: &str| {
                 fs::write(config_dir.join(name), text).expect("failed to write the host's file");
@@ -72,23 +72,29 @@ impl SimulatedHosts {
         hosts
     }
 
-    fn config_dir(&self, host: &str) -> PathBuf {
-        self.0.path().join(host)
+    fn config_dir(&self, host_name: &str) -> PathBuf {
+        self.0.path().join(host_name)
     }
 
-    fn config_file(&self, host: &str) -> String {
-        self.config_dir(host)
+    fn config_file(&self, host_name: &str) -> String {
+        self.config_dir(host_name)
             .join("cluster.toml")
             .display()
             .to_string()
     }
 
-    fn start_process(&self, host: &str, role: &str) -> ChildGuard {
-        let log_file = File::create(self.config_dir(host).join(format!("{role}.log")))
+    fn start_process(&self, host_name: &str, role: &str) -> ChildGuard {
+        let log_file = File::create(self.config_dir(host_name).join(format!("{role}.log")))
             .expect("failed to create the log file");
         let mut command = Command::new(tenfour_binary());
         command
-            .args([role, "--host", host, "--config", &self.config_file(host)])
+            .args([
+                role,
+                "--host",
+                host_name,
+                "--config",
+                &self.config_file(host_name),
+            ])
             .stdin(Stdio::null());
         command
             .stdout(
@@ -100,8 +106,8 @@ impl SimulatedHosts {
         ChildGuard(command.spawn().expect("failed to start the process"))
     }
 
-    fn wait_until_ready(&self, host: &str, role: &str) {
-        let log_path = self.config_dir(host).join(format!("{role}.log"));
+    fn wait_until_ready(&self, host_name: &str, role: &str) {
+        let log_path = self.config_dir(host_name).join(format!("{role}.log"));
         wait_until(
             || fs::read_to_string(&log_path).is_ok_and(|text| text.contains("tenfour: ready")),
             &log_path,
@@ -111,14 +117,14 @@ impl SimulatedHosts {
     /// Runs `tenfour join` for a new host at address `127.78.0.{last_octet}`.
     fn run_join(
         &self,
-        host: &str,
+        host_name: &str,
         last_octet: u32,
         replica_address: &str,
         token: &str,
         extra_args: &[&str],
     ) -> Output {
         let (config_dir, address) = (
-            self.config_dir(host).display().to_string(),
+            self.config_dir(host_name).display().to_string(),
             format!("127.78.0.{last_octet}"),
         );
         let mut command = Command::new(tenfour_binary());
@@ -127,7 +133,7 @@ impl SimulatedHosts {
                 "join",
                 replica_address,
                 "--host",
-                host,
+                host_name,
                 "--into",
                 &config_dir,
                 "--address",
@@ -191,9 +197,9 @@ impl SimulatedHosts {
     }
 }
 
-fn wait_until(condition: impl Fn() -> bool, file_shown_on_timeout: &Path) {
+fn wait_until(is_done: impl Fn() -> bool, file_shown_on_timeout: &Path) {
     let started_at = Instant::now();
-    while !condition() {
+    while !is_done() {
         assert!(
             started_at.elapsed() < WAIT_TIMEOUT,
             "{}",
@@ -203,14 +209,14 @@ fn wait_until(condition: impl Fn() -> bool, file_shown_on_timeout: &Path) {
     }
 }
 
-fn run_admin(arguments: &[&str], config_path: &str) -> String {
+fn run_admin(admin_args: &[&str], config_path: &str) -> String {
     let output = Command::new(tenfour_binary())
         .arg("admin")
-        .args(arguments)
+        .args(admin_args)
         .args(["--config", config_path])
         .output();
     let output = output.expect("failed to run the command");
-    assert!(output.status.success(), "{arguments:?}: {output:?}");
+    assert!(output.status.success(), "{admin_args:?}: {output:?}");
     String::from_utf8(output.stdout)
         .expect("text")
         .trim()
@@ -229,7 +235,7 @@ fn all_replicas_are_replaced_without_editing_files() {
         replica_hosts.map(|host| hosts.start_process(host, "meta"));
     replica_hosts
         .iter()
-        .for_each(|host| hosts.wait_until_ready(host, "meta"));
+        .for_each(|host_name| hosts.wait_until_ready(host_name, "meta"));
     let mut node = hosts.start_process("store", "node");
     hosts.wait_until_ready("store", "node");
     run_admin(&["lay-groups"], &hosts.config_file("store"));
@@ -321,9 +327,9 @@ fn all_replicas_are_replaced_without_editing_files() {
         replacements.into_iter().zip(6..)
     {
         drop(old_replica);
-        let host = format!("new-meta-{last_octet}");
+        let host_name = format!("new-meta-{last_octet}");
         let join_output = hosts.run_join(
-            &host,
+            &host_name,
             last_octet,
             replica_address,
             &token,
@@ -334,8 +340,8 @@ fn all_replicas_are_replaced_without_editing_files() {
             serde_json::from_slice(&join_output.stdout).expect("JSON");
         assert_eq!(join_report["id"], last_octet);
         assert_eq!(join_report["roles"], serde_json::json!(["meta"]));
-        assert_eq!(join_report["config"], hosts.config_file(&host));
-        new_replica_processes.push(hosts.start_process(&host, "meta"));
+        assert_eq!(join_report["config"], hosts.config_file(&host_name));
+        new_replica_processes.push(hosts.start_process(&host_name, "meta"));
         hosts.wait_for_voters(&expected_voter_ids);
         hosts.wait_for_cached_replicas(&expected_voter_ids.map(|id| id as u32));
     }

@@ -25,17 +25,17 @@ fn run_expecting_failure(arguments: &[&str]) -> String {
 fn io_errors_name_the_path() {
     let temp_dir = tempfile::tempdir().expect("a temporary directory");
     let temp_path = |name: &str| temp_dir.path().join(name).display().to_string();
-    let (key_file, regular_file) = (temp_path("cluster.key"), temp_path("a-file"));
-    std::fs::write(&key_file, "5e".repeat(32)).expect("failed to write the cluster key");
-    std::fs::write(&regular_file, "").expect("failed to create the file");
+    let (key_path, regular_file_path) = (temp_path("cluster.key"), temp_path("a-file"));
+    std::fs::write(&key_path, "5e".repeat(32)).expect("failed to write the cluster key");
+    std::fs::write(&regular_file_path, "").expect("failed to create the file");
     // Use a path whose parent is a regular file, because even root cannot open such a path.
     // Removing a file's permissions would not stop root.
-    let invalid_path = format!("{regular_file}/below");
-    let write_config = |file_name: &str, options: &str, key_file: &str| {
+    let invalid_path = format!("{regular_file_path}/below");
+    let write_config = |file_name: &str, options: &str, key_path: &str| {
         let config_path = temp_path(file_name);
         std::fs::write(
             &config_path,
-            format!("{options}\n{CLUSTER_SECTION}key_file = '{key_file}'\n"),
+            format!("{options}\n{CLUSTER_SECTION}key_file = '{key_path}'\n"),
         )
         .expect("failed to write the configuration file");
         config_path
@@ -49,21 +49,21 @@ fn io_errors_name_the_path() {
     let meta_options = |dir: &str| {
         format!("id = 1\nlisten = '127.0.0.1:0'\nfolder = '{dir}'\npeers = {{ 1 = '127.0.0.1:1' }}")
     };
-    let replica_config_path = write_config("meta", &meta_options(&invalid_path), &key_file);
+    let replica_config_path = write_config("meta", &meta_options(&invalid_path), &key_path);
     let bootstrap_options = format!(
         "bootstrap = true\ncredentials_file = '{invalid_path}'\n{}",
         meta_options(&temp_path("replica"))
     );
-    let bootstrap_config_path = write_config("founder", &bootstrap_options, &key_file);
+    let bootstrap_config_path = write_config("founder", &bootstrap_options, &key_path);
     let gateway_options = "listen = '127.0.0.1:0'";
     let tls_options = format!(
-        "{gateway_options}\ntls = {{ certificate = '{invalid_path}', key = '{key_file}' }}"
+        "{gateway_options}\ntls = {{ certificate = '{invalid_path}', key = '{key_path}' }}"
     );
-    let tls_config_path = write_config("tls", &tls_options, &key_file);
+    let tls_config_path = write_config("tls", &tls_options, &key_path);
     let counters_config_path = write_config(
         "counters",
         &format!("{gateway_options}\ncounters = '{invalid_path}'"),
-        &key_file,
+        &key_path,
     );
     for arguments in [
         &["status", "--data", &invalid_path][..],

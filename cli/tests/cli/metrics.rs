@@ -20,9 +20,9 @@ use tenfour_daemon::log::LogFormat;
 /// Long enough for a slow machine.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-fn wait_until(awaited_state: &str, mut condition: impl FnMut() -> bool) {
+fn wait_until(awaited_state: &str, mut is_done: impl FnMut() -> bool) {
     let started_at = Instant::now();
-    while !condition() {
+    while !is_done() {
         assert!(
             started_at.elapsed() < WAIT_TIMEOUT,
             "timed out waiting until {awaited_state}"
@@ -188,10 +188,10 @@ fn referenced_metric_names() -> BTreeSet<String> {
             }
             false => text,
         };
-        let identifiers = query_text
+        let query_words = query_text
             .split(|character: char| !character.is_ascii_alphanumeric() && character != '_');
         metric_names.extend(
-            identifiers
+            query_words
                 .filter(|word| word.starts_with("tenfour_"))
                 .map(str::to_owned),
         );
@@ -306,7 +306,7 @@ fn gateway_exports_dashboard_metrics_traces_and_json_logs() {
     let mut missing_metric_names = referenced_metric_names();
     assert!(missing_metric_names.remove("tenfour_event_target_failing"));
     // The replication metrics need a replicated bucket, so `replication.py` checks them instead.
-    missing_metric_names.retain(|metric| !metric.starts_with("tenfour_replication_"));
+    missing_metric_names.retain(|metric_name| !metric_name.starts_with("tenfour_replication_"));
     wait_until("all metrics are exported", || {
         let metrics_text = [
             http_get(&exporter_address, "/metrics"),
@@ -317,7 +317,8 @@ fn gateway_exports_dashboard_metrics_traces_and_json_logs() {
             .lines()
             .filter_map(|line| line.split(['{', ' ']).next())
             .collect();
-        missing_metric_names.retain(|metric| !exported_metric_names.contains(metric.as_str()));
+        missing_metric_names
+            .retain(|metric_name| !exported_metric_names.contains(metric_name.as_str()));
         eprintln!("metrics not yet exported: {missing_metric_names:?}");
         missing_metric_names.is_empty()
     });

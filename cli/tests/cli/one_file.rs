@@ -23,15 +23,15 @@ fn run_tenfour(arguments: &[&str]) -> Output {
         .expect("failed to run the command")
 }
 
-fn start_process(config_dir: &Path, host: &str, role: &str) -> ChildGuard {
-    let log_file = File::create(config_dir.join(format!("{host}-{role}.log")))
+fn start_process(config_dir: &Path, host_name: &str, role: &str) -> ChildGuard {
+    let log_file = File::create(config_dir.join(format!("{host_name}-{role}.log")))
         .expect("failed to create the log file");
     let mut command = Command::new(tenfour_binary());
     command
         .arg(role)
         .arg("--config")
         .arg(config_dir.join("cluster.toml"))
-        .env("TENFOUR_HOST", host);
+        .env("TENFOUR_HOST", host_name);
     command
         .env("TENFOUR__GATEWAY__DRAIN", "0")
         .stdin(Stdio::null());
@@ -45,9 +45,9 @@ fn start_process(config_dir: &Path, host: &str, role: &str) -> ChildGuard {
     ChildGuard(command.spawn().expect("failed to start the process"))
 }
 
-fn wait_until_ready(config_dir: &Path, host: &str, role: &str) {
+fn wait_until_ready(config_dir: &Path, host_name: &str, role: &str) {
     let (log_path, started_at) = (
-        config_dir.join(format!("{host}-{role}.log")),
+        config_dir.join(format!("{host_name}-{role}.log")),
         Instant::now(),
     );
     while !std::fs::read_to_string(&log_path)
@@ -128,10 +128,10 @@ fn three_hosts_run_from_one_config_file() {
     let host_names = ["storage-1", "storage-2", "storage-3"];
     let mut processes: Vec<ChildGuard> = Vec::new();
     for role in ["meta", "node"] {
-        processes.extend(host_names.map(|host| start_process(&config_dir, host, role)));
+        processes.extend(host_names.map(|host_name| start_process(&config_dir, host_name, role)));
         host_names
             .iter()
-            .for_each(|host| wait_until_ready(&config_dir, host, role));
+            .for_each(|host_name| wait_until_ready(&config_dir, host_name, role));
     }
     let create_groups_output = run_tenfour(&["admin", "lay-groups", "--config", &config_path_arg]);
     assert!(
@@ -159,9 +159,9 @@ fn three_hosts_run_from_one_config_file() {
 
     let credentials: Credentials = config::read_toml_file(&config_dir.join("credentials"))
         .expect("failed to read root's credentials file");
-    let endpoint = "http://127.77.0.3:9000";
+    let endpoint_url = "http://127.77.0.3:9000";
     let client = S3::new(
-        endpoint,
+        endpoint_url,
         "us-east-1",
         "one-file",
         &credentials.access_key,

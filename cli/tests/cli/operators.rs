@@ -45,7 +45,7 @@ fn output_text(output: &Output) -> String {
 /// Returns the name of the gateway that holds each lease. A running gateway holds a lease in the
 /// metadata service. The gateway must release the lease when it stops, because a leftover lease
 /// would block garbage collection.
-fn gateway_leases(cluster: &TestCluster) -> BTreeMap<LeaseId, String> {
+fn fetch_gateway_leases(cluster: &TestCluster) -> BTreeMap<LeaseId, String> {
     block_on(async {
         let metadata = connect(
             &read_local_cluster_section(&cluster.data_dir)
@@ -76,9 +76,9 @@ fn http_get(port: u16, path: &str) -> std::io::Result<String> {
     stream.read_to_string(&mut response).map(|_| response)
 }
 
-fn wait_until(awaited_state: &str, condition: impl Fn() -> bool) {
+fn wait_until(awaited_state: &str, is_done: impl Fn() -> bool) {
     let started_at = Instant::now();
-    while !condition() {
+    while !is_done() {
         assert!(
             started_at.elapsed() < WAIT_TIMEOUT,
             "timed out waiting until {awaited_state}"
@@ -188,9 +188,13 @@ fn gateway_is_ready_even_if_console_port_is_taken() {
 fn gateways_drain_gracefully_and_release_leases() {
     let test_dir = TestDirectory::new();
     let cluster = TestCluster::start(&test_dir, 1, &["--nodes", "1"]);
-    let lease_holder_names = || gateway_leases(&cluster).into_values().collect::<Vec<_>>();
+    let lease_holder_names = || {
+        fetch_gateway_leases(&cluster)
+            .into_values()
+            .collect::<Vec<_>>()
+    };
     let (initial_leases, launcher) = (
-        gateway_leases(&cluster),
+        fetch_gateway_leases(&cluster),
         ExtraGatewayLauncher {
             cluster: &cluster,
             test_dir: &test_dir,
@@ -206,7 +210,7 @@ fn gateways_drain_gracefully_and_release_leases() {
         log_text.contains("Another process is using the port"),
         "{log_text}"
     );
-    assert_eq!(gateway_leases(&cluster), initial_leases);
+    assert_eq!(fetch_gateway_leases(&cluster), initial_leases);
     // Start a gateway whose RDMA port is in use. It fails only after it has taken a lease, and must
     // release that lease.
     let rdma_port_holder = TcpListener::bind("127.0.0.1:0").expect("a port");
@@ -352,8 +356,11 @@ fn objects_expire_within_seconds_when_lifecycle_day_is_shortened() {
 fn command_errors_suggest_a_fix() {
     let test_dir = TestDirectory::new();
     let cluster = TestCluster::start(&test_dir, 1, &["--nodes", "1"]);
-    let add_user = |arguments: &[&str]| {
-        run_tenfour(&cluster, &[&["admin", "user", "add"], arguments].concat())
+    let add_user = |add_user_args: &[&str]| {
+        run_tenfour(
+            &cluster,
+            &[&["admin", "user", "add"], add_user_args].concat(),
+        )
     };
     assert!(add_user(&["alice"]).status.success());
     let duplicate_output = add_user(&["alice"]);
@@ -371,8 +378,8 @@ fn command_errors_suggest_a_fix() {
         "a duplicate user name should be accepted with an explicit access key"
     );
 
-    let run_admin_bucket = |arguments: &[&str]| {
-        let output = run_tenfour(&cluster, &[&["admin", "bucket"], arguments].concat());
+    let run_admin_bucket = |bucket_args: &[&str]| {
+        let output = run_tenfour(&cluster, &[&["admin", "bucket"], bucket_args].concat());
         (output.status.success(), output_text(&output))
     };
     assert!(
@@ -475,20 +482,20 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
         "core dumps must exclude the process's memory"
     );
 
-    let run_kms = |arguments: &[&str]| {
-        let output = run_tenfour(&cluster, &[&["admin", "kms"], arguments].concat());
+    let run_kms = |kms_args: &[&str]| {
+        let output = run_tenfour(&cluster, &[&["admin", "kms"], kms_args].concat());
         (output.status.success(), output_text(&output))
     };
-    let run_kms_expecting_success = |arguments: &[&str]| {
-        let (succeeded, text) = run_kms(arguments);
-        assert!(succeeded, "{arguments:?}: {text}");
+    let run_kms_expecting_success = |kms_args: &[&str]| {
+        let (succeeded, text) = run_kms(kms_args);
+        assert!(succeeded, "{kms_args:?}: {text}");
         text
     };
-    let assert_rejected = |arguments: &[&str], expected_error: &str| {
-        let (succeeded, text) = run_kms(arguments);
+    let assert_rejected = |kms_args: &[&str], expected_error: &str| {
+        let (succeeded, text) = run_kms(kms_args);
         assert!(
             !succeeded && text.contains(expected_error),
-            "{arguments:?}: {text}"
+            "{kms_args:?}: {text}"
         );
     };
     assert!(run_kms_expecting_success(&["list"]).contains("no keys yet"));
@@ -541,19 +548,19 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
         Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
         Err(error) => error.to_string(),
     };
-    let fetch_key_usage = |arguments: &[&str]| {
+    let fetch_key_usage = |usage_args: &[&str]| {
         let output = run_tenfour(
             &cluster,
-            &[&["admin", "kms", "usage", "--json"], arguments].concat(),
+            &[&["admin", "kms", "usage", "--json"], usage_args].concat(),
         );
         serde_json::from_slice::<serde_json::Value>(&output.stdout).expect("JSON")
     };
     let expected_usage_row = |encryption_mode: &str,
                               kms_key_id: Option<&str>,
                               noncurrent_version_count: u64,
-                              bytes: u64| {
+                              stored_bytes: u64| {
         serde_json::json!({
-            "bucket": "shop", "encryption": encryption_mode, "key": kms_key_id, "objects": 1, "noncurrent_versions": noncurrent_version_count, "bytes": bytes,
+            "bucket": "shop", "encryption": encryption_mode, "key": kms_key_id, "objects": 1, "noncurrent_versions": noncurrent_version_count, "bytes": stored_bytes,
         })
     };
     assert_eq!(
@@ -680,7 +687,7 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
         .expect("the gateway should have a counters socket")
         .with_file_name("another.counters");
     let extra_gateway_port = first_free_port(1);
-    let (child, log_path) = ExtraGatewayLauncher {
+    let (extra_gateway, log_path) = ExtraGatewayLauncher {
         cluster: &cluster,
         test_dir: &test_dir,
     }
@@ -689,7 +696,7 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
         (gateway_config.master_key_file, gateway_config.counters) =
             (Some(new_master_key_path.clone()), Some(counters_socket));
     });
-    let _child = ChildGuard(child);
+    let _child = ChildGuard(extra_gateway);
     wait_until("the status reports the wrong master key", || {
         fetch_status_text().contains("gateways with the wrong master key: 1")
     });

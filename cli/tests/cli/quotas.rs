@@ -18,10 +18,10 @@ const MIB: u64 = 1 << 20;
 
 /// Runs a `tenfour admin` command against the cluster. Returns whether it succeeded, and its
 /// standard output followed by its standard error.
-fn run_admin(cluster: &TestCluster, arguments: &[&str]) -> (bool, String) {
+fn run_admin(cluster: &TestCluster, admin_args: &[&str]) -> (bool, String) {
     let output = Command::new(tenfour_binary())
         .arg("admin")
-        .args(arguments)
+        .args(admin_args)
         .arg("--data")
         .arg(&cluster.data_dir)
         .output();
@@ -33,13 +33,13 @@ fn run_admin(cluster: &TestCluster, arguments: &[&str]) -> (bool, String) {
     )
 }
 
-fn run_admin_expecting_success(cluster: &TestCluster, arguments: &[&str]) -> String {
-    let (succeeded, text) = run_admin(cluster, arguments);
-    assert!(succeeded, "{arguments:?}: {text}");
+fn run_admin_expecting_success(cluster: &TestCluster, admin_args: &[&str]) -> String {
+    let (succeeded, text) = run_admin(cluster, admin_args);
+    assert!(succeeded, "{admin_args:?}: {text}");
     text
 }
 
-fn bucket_usage(cluster: &TestCluster, bucket: &str) -> Usage {
+fn fetch_bucket_usage(cluster: &TestCluster, bucket: &str) -> Usage {
     let text = run_admin_expecting_success(cluster, &["usage", "--exact", "--bucket", bucket]);
     let bucket_line = text
         .lines()
@@ -135,7 +135,7 @@ fn concurrent_writes_fill_quota_without_exceeding_it() {
             "every object that fits must be accepted, whichever metadata group stores it"
         );
         assert_eq!(
-            bucket_usage(&cluster, "full"),
+            fetch_bucket_usage(&cluster, "full"),
             Usage {
                 objects: max_object_count,
                 bytes: max_object_count * object_bytes
@@ -289,7 +289,7 @@ fn usage_includes_objects_written_by_first_release() {
         std::thread::sleep(Duration::from_millis(200));
     }
     assert_eq!(
-        bucket_usage(&cluster, "released"),
+        fetch_bucket_usage(&cluster, "released"),
         first_release_fixture_usage()
     );
     block_on(async {
@@ -334,11 +334,11 @@ fn user_commands_accept_any_access_key_of_user_and_reject_unprintable_names() {
         let (succeeded, error_text) = run_admin(&cluster, &["user", "add", invalid_user_name]);
         assert!(!succeeded && !error_text.contains('\x1b'), "{error_text}");
     }
-    let run_iam = |arguments: &[&str]| {
+    let run_iam = |iam_args: &[&str]| {
         let mut command = Command::new(&aws_cli);
         command
             .arg("iam")
-            .args(arguments)
+            .args(iam_args)
             .args(["--user-name", "ann", "--output", "text"]);
         command.args([
             "--region",

@@ -132,7 +132,7 @@ fn cluster_files_from_release_be64bb09_configure_the_same_processes() {
         .expect("a list of processes");
     assert!(!process_entries.is_empty());
     for process_entry in process_entries {
-        let [config_name, host, role] =
+        let [config_name, host_name, role] =
             ["file", "host", "role"].map(|key| process_entry[key].as_str().expect("a string"));
         let config_path = released_file_path(&format!("be64bb09/{config_name}"));
         run_expecting_success(Command::new(tenfour_binary()).args([
@@ -147,13 +147,13 @@ fn cluster_files_from_release_be64bb09_configure_the_same_processes() {
             "--config",
             &config_path,
             "--host",
-            host,
+            host_name,
         ]));
         let expected_text = process_entry["options"].as_str().expect("a string");
         let [expected_options, actual_options] = [expected_text, &actual_text]
             .map(|text| toml::Value::Table(text.parse().expect("TOML")));
         assert_options_unchanged(
-            &format!("{config_path}: {host}: {role}"),
+            &format!("{config_path}: {host_name}: {role}"),
             &expected_options,
             Some(&actual_options),
         );

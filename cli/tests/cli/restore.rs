@@ -24,10 +24,10 @@ fn object_body(seed: usize) -> Bytes {
         .collect()
 }
 
-fn run_admin(data_dir: &Path, arguments: &[&str]) -> Output {
+fn run_admin(data_dir: &Path, admin_args: &[&str]) -> Output {
     Command::new(tenfour_binary())
         .arg("admin")
-        .args(arguments)
+        .args(admin_args)
         .arg("--data")
         .arg(data_dir)
         .output()
@@ -129,12 +129,15 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         output_text(&add_node_output)
     );
     let started_at = Instant::now();
-    let marker_files = [
+    let bootstrap_marker_files = [
         "node-15/target/metadata",
         "meta-1/config.toml.founded",
         "meta-1/data.founded",
     ];
-    while !marker_files.iter().all(|file| data_dir.join(file).exists()) {
+    while !bootstrap_marker_files
+        .iter()
+        .all(|file| data_dir.join(file).exists())
+    {
         assert!(
             started_at.elapsed() < Duration::from_secs(60),
             "{}",
@@ -204,8 +207,8 @@ fn metadata_is_restored_from_disks_after_total_loss() {
     // If another user owns the cluster's files, root must not be allowed to run the restore. That
     // user could not access the files that root creates.
     if geteuid().is_root() {
-        let cluster_file = data_dir.join("cluster.toml");
-        chown(&cluster_file, Some(65_534), None).expect("failed to change the owner");
+        let cluster_toml_path = data_dir.join("cluster.toml");
+        chown(&cluster_toml_path, Some(65_534), None).expect("failed to change the owner");
         let restore_as_root_output = run_admin(&data_dir, &["restore-metadata", "--replace"]);
         assert!(
             !restore_as_root_output.status.success()
@@ -213,7 +216,7 @@ fn metadata_is_restored_from_disks_after_total_loss() {
             "{}",
             output_text(&restore_as_root_output)
         );
-        chown(&cluster_file, Some(0), None).expect("failed to restore the owner");
+        chown(&cluster_toml_path, Some(0), None).expect("failed to restore the owner");
     }
     // Make two disks unavailable. The backup is erasure-coded, so any ten of the fourteen disks
     // suffice to read it.
@@ -402,9 +405,9 @@ fn bootstrap_requires_empty_nodes() {
     let test_dir = TestDirectory::new();
     let cluster = TestCluster::start(&test_dir, 1, &[]);
     let data_dir = cluster.data_dir.clone();
-    let wait_until = |awaited_state: &str, condition: &dyn Fn() -> bool| {
+    let wait_until = |awaited_state: &str, is_done: &dyn Fn() -> bool| {
         let started_at = Instant::now();
-        while !condition() {
+        while !is_done() {
             assert!(
                 started_at.elapsed() < Duration::from_secs(60),
                 "timed out waiting until {awaited_state}; log of node-01: {}",
@@ -576,9 +579,9 @@ impl ThreeHostCluster {
     }
 
     /// Runs an admin command. Returns whether it succeeded, and its output.
-    fn try_run_admin(&self, arguments: &[&str]) -> (bool, String) {
+    fn try_run_admin(&self, admin_args: &[&str]) -> (bool, String) {
         let output = self
-            .tenfour_command(&[&["admin"], arguments].concat())
+            .tenfour_command(&[&["admin"], admin_args].concat())
             .output()
             .expect("failed to run the command");
         (output.status.success(), output_text(&output))
@@ -588,8 +591,8 @@ impl ThreeHostCluster {
 #[test]
 fn hosts_restore_from_last_replica_or_from_node_backup() {
     let hosts = ThreeHostCluster::new();
-    let mut replicas = hosts.start_on_all_hosts("meta");
-    let mut nodes = hosts.start_on_all_hosts("node");
+    let mut replica_processes = hosts.start_on_all_hosts("meta");
+    let mut node_processes = hosts.start_on_all_hosts("node");
     let (are_placement_groups_created, admin_output) = hosts.try_run_admin(&["lay-groups"]);
     assert!(are_placement_groups_created, "{admin_output}");
     let _gateway = hosts.start_process("gateway", 3, "1.0");
@@ -620,7 +623,7 @@ fn hosts_restore_from_last_replica_or_from_node_backup() {
     assert!(is_backed_up, "{admin_output}");
     // Lose two of the three replicas, and store an object between the two losses. The surviving
     // replica must have that object.
-    drop(replicas.remove(0));
+    drop(replica_processes.remove(0));
     block_on(put_object("newer", 4));
     let surviving_replica_dir = hosts.test_dir.path().join("meta-3").display().to_string();
     let restore_args = [
@@ -635,13 +638,13 @@ fn hosts_restore_from_last_replica_or_from_node_backup() {
         !succeeded && admin_output.contains("is running; stop it first"),
         "{admin_output}"
     );
-    drop(replicas.pop());
+    drop(replica_processes.pop());
     let (succeeded, admin_output) = hosts.try_run_admin(&restore_args);
     assert!(
         !succeeded && admin_output.contains("a majority"),
         "{admin_output}"
     );
-    replicas.clear();
+    replica_processes.clear();
     let (succeeded, admin_output) = hosts.try_run_admin(&restore_args);
     assert!(
         !succeeded && admin_output.contains("add --yes"),
@@ -652,7 +655,7 @@ fn hosts_restore_from_last_replica_or_from_node_backup() {
         succeeded && admin_output.contains("0 of them cannot be read"),
         "{admin_output}"
     );
-    replicas.push(hosts.start_process("meta", 3, "1.0"));
+    replica_processes.push(hosts.start_process("meta", 3, "1.0"));
     block_on(async {
         assert_readable("newer", 4).await;
         put_object("newest", 5).await;
@@ -662,13 +665,13 @@ fn hosts_restore_from_last_replica_or_from_node_backup() {
     // Lose all replicas, and restart nodes 2 and 3. A node that starts without a metadata service
     // serves only the shards that belong to metadata backups. The restore needs those shards from
     // nodes 2 and 3, because node 1 alone holds too few.
-    replicas.clear();
+    replica_processes.clear();
     for host_id in 1..=3 {
         fs::remove_dir_all(hosts.test_dir.path().join(format!("meta-{host_id}")))
             .expect("failed to remove the replica's directory");
     }
-    nodes.truncate(1);
-    nodes.extend([2, 3].map(|host_id| hosts.start_process("node", host_id, "0.3")));
+    node_processes.truncate(1);
+    node_processes.extend([2, 3].map(|host_id| hosts.start_process("node", host_id, "0.3")));
     (2..=3)
         .for_each(|host_id| hosts.wait_for_log_text("node", host_id, "only the metadata backups"));
     let (succeeded, admin_output) =
@@ -682,7 +685,7 @@ fn hosts_restore_from_last_replica_or_from_node_backup() {
         succeeded && admin_output.contains("restored the metadata from backup 1,"),
         "{admin_output}"
     );
-    replicas.push(hosts.start_process("meta", 1, "1.0"));
+    replica_processes.push(hosts.start_process("meta", 1, "1.0"));
     (2..=3).for_each(|host_id| hosts.wait_for_log_text("node", host_id, "tenfour: ready"));
     block_on(async {
         assert_readable("old", 3).await;

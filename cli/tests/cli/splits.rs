@@ -55,9 +55,9 @@ fn object_pattern(object_number: u64) -> Pattern {
 
 /// Stops the client load when dropped, so that a failing test does not hang while it joins the load
 /// thread.
-struct StopOnDrop(Arc<AtomicBool>);
+struct StopLoadOnDrop(Arc<AtomicBool>);
 
-impl Drop for StopOnDrop {
+impl Drop for StopLoadOnDrop {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
@@ -68,8 +68,8 @@ async fn run_load(clients: Vec<S3>, stop_flag: Arc<AtomicBool>) -> u64 {
     let mut object_number = 0;
     while !stop_flag.load(Ordering::Relaxed) {
         let (key, started_at) = (format!("object-{object_number:05}"), Instant::now());
-        for attempt in 0.. {
-            let client = &clients[attempt % clients.len()];
+        for attempt_index in 0.. {
+            let client = &clients[attempt_index % clients.len()];
             let put_and_verify = async {
                 client.put(&key, object_pattern(object_number)).await?;
                 client
@@ -81,7 +81,7 @@ async fn run_load(clients: Vec<S3>, stop_flag: Arc<AtomicBool>) -> u64 {
             };
             assert!(
                 started_at.elapsed() < RETRY_TIMEOUT,
-                "{key}, after {attempt} retries: {error}"
+                "{key}, after {attempt_index} retries: {error}"
             );
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
@@ -97,8 +97,8 @@ fn kill_leader(cluster: &TestCluster, group_id: u64) -> bool {
     let groups = status["metadata_groups"].as_array().expect("groups");
     let leader_id_json = groups
         .iter()
-        .find(|entry| entry["group_id"] == group_id)
-        .map(|entry| &entry["leader_id"]);
+        .find(|group_json| group_json["group_id"] == group_id)
+        .map(|group_json| &group_json["leader_id"]);
     let Some(leader_id) = leader_id_json.and_then(serde_json::Value::as_u64) else {
         return false;
     };
@@ -114,12 +114,12 @@ fn assert_objects_intact(client: &S3, object_count: u64) {
     block_on(async {
         let (mut listed_keys, mut continuation_token) = (Vec::new(), None);
         loop {
-            let page = client
+            let list_page = client
                 .list("", None, continuation_token.as_deref())
                 .await
                 .expect("failed to list the objects");
-            listed_keys.extend(page.objects.into_iter().map(|(key, _)| key));
-            match page.next {
+            listed_keys.extend(list_page.objects.into_iter().map(|(key, _)| key));
+            match list_page.next {
                 Some(next_token) => continuation_token = Some(next_token),
                 None => break,
             }
@@ -187,9 +187,10 @@ fn start_learner_replica(test_dir: &TestDirectory, cluster: &TestCluster) -> Chi
     replica
 }
 
-async fn set_versioning(client: &S3, status: &str) {
-    let versioning_config =
-        format!("<VersioningConfiguration><Status>{status}</Status></VersioningConfiguration>");
+async fn set_versioning(client: &S3, versioning_status: &str) {
+    let versioning_config = format!(
+        "<VersioningConfiguration><Status>{versioning_status}</Status></VersioningConfiguration>"
+    );
     let request = client.ask("PUT", None, &[("versioning", "")], &[], versioning_config);
     request.await.expect("failed to set the versioning state");
 }
@@ -203,7 +204,7 @@ fn fill_replication_queue(cluster: &TestCluster) -> Vec<(String, String)> {
     let access_key_arg = format!("--access-key={}", cluster.credentials.access_key);
     let secret_key_arg = format!("--secret-key={}", cluster.credentials.secret_key);
     let endpoint = cluster.endpoints[0].as_str();
-    let arguments = [
+    let add_remote_args = [
         "remote",
         "add",
         "self",
@@ -211,7 +212,7 @@ fn fill_replication_queue(cluster: &TestCluster) -> Vec<(String, String)> {
         &access_key_arg,
         &secret_key_arg,
     ];
-    let (is_added, output) = run_tenfour(cluster, &arguments);
+    let (is_added, output) = run_tenfour(cluster, &add_remote_args);
     assert!(is_added, "{output}");
     block_on(async {
         let (source_client, destination_client) =
@@ -248,13 +249,13 @@ fn fill_replication_queue(cluster: &TestCluster) -> Vec<(String, String)> {
 /// Enables versioning again on the destination bucket of `fill_replication_queue`, and waits until
 /// all the queued versions have been replicated.
 fn drain_replication_queue(cluster: &TestCluster, queued_versions: &[(String, String)]) {
-    let wait_for_pending_count = |count: usize| {
+    let wait_for_pending_count = |expected_count: usize| {
         let started_at = Instant::now();
         loop {
             let (_, output) = run_tenfour(cluster, &["admin", "replication", "status", "--json"]);
             let replication_status: serde_json::Value =
                 serde_json::from_str(&output).unwrap_or_default();
-            if replication_status["buckets"][0]["pending_versions"] == count {
+            if replication_status["buckets"][0]["pending_versions"] == expected_count {
                 return;
             }
             assert!(started_at.elapsed() < WAIT_TIMEOUT, "{output}");
@@ -285,7 +286,7 @@ fn metadata_group_move_survives_leader_kills() {
     let cluster = TestCluster::start(&test_dir, 2, &[]);
     let _learner = start_learner_replica(&test_dir, &cluster);
     let run_move_group =
-        |arguments: &[&str]| run_tenfour(&cluster, &[&["admin", "move-group"], arguments].concat());
+        |move_args: &[&str]| run_tenfour(&cluster, &[&["admin", "move-group"], move_args].concat());
     let (_, output) = run_move_group(&["--spread", "off"]);
     assert!(
         output.contains("1, 2, 3") && output.contains("groups do not move automatically"),
@@ -302,13 +303,18 @@ fn metadata_group_move_survives_leader_kills() {
     let clients = vec![cluster.client(0, "moved"), cluster.client(1, "moved")];
     block_on(async { clients[0].create_bucket().await.expect("bucket") });
     let object_count = std::thread::scope(|scope| {
-        let (load_stop_flag, stop_guard) = (Arc::clone(&stop_flag), StopOnDrop(stop_flag));
+        let (load_stop_flag, stop_guard) = (Arc::clone(&stop_flag), StopLoadOnDrop(stop_flag));
         let load_thread = scope.spawn(move || block_on(run_load(clients, load_stop_flag)));
         std::thread::sleep(Duration::from_secs(2));
         // Move metadata group 1 from replica 1 to replica 9, and back again.
-        for (source_replica, destination_replica) in [("1", "9"), ("9", "1")] {
-            let (has_started, move_output) =
-                run_move_group(&["1", "--from", source_replica, "--to", destination_replica]);
+        for (source_replica_id, destination_replica_id) in [("1", "9"), ("9", "1")] {
+            let (has_started, move_output) = run_move_group(&[
+                "1",
+                "--from",
+                source_replica_id,
+                "--to",
+                destination_replica_id,
+            ]);
             assert!(has_started, "{move_output}");
             let (started_at, mut kill_count) = (Instant::now(), 0);
             loop {
@@ -321,7 +327,7 @@ fn metadata_group_move_survives_leader_kills() {
                 std::thread::sleep(Duration::from_millis(300));
             }
             let (_, output) = run_move_group(&[]);
-            let expected_replicas = if destination_replica == "9" {
+            let expected_replicas = if destination_replica_id == "9" {
                 "2, 3, 9"
             } else {
                 "1, 2, 3"
@@ -373,7 +379,7 @@ fn metadata_group_split_survives_leader_kills() {
     let clients = vec![cluster.client(0, "split"), cluster.client(1, "split")];
     block_on(async { clients[0].create_bucket().await.expect("bucket") });
     let object_count = std::thread::scope(|scope| {
-        let (load_stop_flag, stop_guard) = (Arc::clone(&stop_flag), StopOnDrop(stop_flag));
+        let (load_stop_flag, stop_guard) = (Arc::clone(&stop_flag), StopLoadOnDrop(stop_flag));
         let load_thread = scope.spawn(move || block_on(run_load(clients, load_stop_flag)));
         std::thread::sleep(Duration::from_secs(2));
         for (group_id, max_kills) in [(1, 3), (2, 0)] {

@@ -59,8 +59,8 @@ impl BackgroundLoad {
                     Pattern::new(object_number, 1 + object_number * 7_001 % 400_000),
                 );
                 let started_at = Instant::now();
-                for attempt in 0.. {
-                    let client = &clients[(object_number as usize + attempt) % clients.len()];
+                for attempt_index in 0.. {
+                    let client = &clients[(object_number as usize + attempt_index) % clients.len()];
                     let put_and_verify = async {
                         client
                             .put(&key, body)
@@ -77,7 +77,7 @@ impl BackgroundLoad {
                     };
                     assert!(
                         started_at.elapsed() < RETRY_TIMEOUT,
-                        "{key}, after {attempt} retries: {error}"
+                        "{key}, after {attempt_index} retries: {error}"
                     );
                     task_retry_count.fetch_add(1, Ordering::Relaxed);
                     tokio::time::sleep(Duration::from_millis(100)).await;
@@ -93,7 +93,7 @@ impl BackgroundLoad {
     }
 
     /// Returns the number of objects that were written and read back, and the number of retries.
-    async fn finish(self) -> (u64, u64) {
+    async fn stop_and_wait(self) -> (u64, u64) {
         self.stop_flag.store(true, Ordering::Relaxed);
         (
             self.task
@@ -237,7 +237,7 @@ async fn wait_for_stripe_index(metadata: &Metadata) {
     let placement_group_ids: Vec<PlacementGroupId> = (0..)
         .map(PlacementGroupId)
         .zip(&metadata.map().groups)
-        .map(|(group, _)| group)
+        .map(|(placement_group_id, _)| placement_group_id)
         .collect();
     let (started_at, page_limit) = (Instant::now(), 4096);
     for metadata_group_id in metadata.index_groups() {
@@ -272,7 +272,9 @@ async fn wait_for_stripe_index(metadata: &Metadata) {
                 && rows
                     .iter()
                     .zip(&id_page.items)
-                    .all(|(row, (stripe, group))| (row.id, row.group) == (*stripe, *group))
+                    .all(|(row, (stripe_id, placement_group_id))| {
+                        (row.id, row.group) == (*stripe_id, *placement_group_id)
+                    })
             {
                 break;
             }
@@ -316,8 +318,9 @@ fn status_works_at_feature_level_1_while_shards_move() {
         .output()
         .expect("failed to run tenfour status");
     send_signal(&cluster.pids_by_role("node"), "-CONT");
-    let output = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    assert!(output.contains("time left unknown"), "{output}");
+    let status_text =
+        String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(status_text.contains("time left unknown"), "{status_text}");
 }
 
 /// Raising a cluster from level 1 directly to the newest level must also enable the features of
@@ -425,7 +428,7 @@ fn clients_with_retries_see_no_errors_during_rolling_upgrade_and_rollback() {
             "{error}"
         );
         raise_level(&cluster, &metadata).await;
-        let (object_count, retry_count) = load.finish().await;
+        let (object_count, retry_count) = load.stop_and_wait().await;
         println!(
             "{object_count} objects written and read meanwhile, {retry_count} retries, {:?}",
             started_at.elapsed()
@@ -520,8 +523,8 @@ fn clients_with_retries_see_no_errors_during_rolling_upgrade_and_rollback() {
 async fn assert_batches_work(cluster: &TestCluster, rdma_address: &str, bucket: &str) {
     let credentials = &cluster.credentials;
     let mut client_config = ClientConfig::new(&credentials.access_key, &credentials.secret_key);
-    let endpoint = format!("tcp:{rdma_address}").parse();
-    client_config.endpoints = vec![endpoint.expect("invalid endpoint")];
+    let parsed_endpoint = format!("tcp:{rdma_address}").parse();
+    client_config.endpoints = vec![parsed_endpoint.expect("invalid endpoint")];
     client_config.retry.overwrite = true;
     let client = Client::connect(client_config)
         .await
@@ -571,13 +574,13 @@ fn cluster_keeps_serving_during_upgrade_from_be64bb09_and_rollback() {
         test_dir.path().join("upgraded"),
     );
     std::fs::create_dir(&marker_dir).expect("failed to create the marker directory");
-    let script = format!(
+    let launcher_script = format!(
         "#!/bin/sh\nprogram='{}'\n[ -e '{}'/\"$1\" ] && program=$2\nshift 2\nexec \"$program\" \
          \"$@\"\n",
         release_binary.display(),
         marker_dir.display()
     );
-    std::fs::write(&launcher_path, script).expect("failed to write the launcher script");
+    std::fs::write(&launcher_path, launcher_script).expect("failed to write the launcher script");
     std::fs::set_permissions(&launcher_path, std::fs::Permissions::from_mode(0o755))
         .expect("failed to make the launcher script executable");
     let env_vars = [(
@@ -587,8 +590,8 @@ fn cluster_keeps_serving_during_upgrade_from_be64bb09_and_rollback() {
             .expect("the launcher's path should be UTF-8"),
     )];
     let rdma_address = format!("127.0.0.1:{}", first_free_port(2));
-    let options = ["--nodes", "5", "--rdma", &rdma_address];
-    let cluster = TestCluster::try_start(&test_dir, 2, &options, &env_vars)
+    let up_args = ["--nodes", "5", "--rdma", &rdma_address];
+    let cluster = TestCluster::try_start(&test_dir, 2, &up_args, &env_vars)
         .expect("failed to start a cluster with the released binary");
     let names_for_role = |role: &str, process_count: u32, digit_count: usize| -> Vec<String> {
         (1..=process_count)
@@ -622,11 +625,11 @@ fn cluster_keeps_serving_during_upgrade_from_be64bb09_and_rollback() {
             cluster.client(1, "upgraded"),
         ]);
         let switch_binary = async |process_name: &String, use_new_binary: bool| {
-            let marker = marker_dir.join(process_name);
+            let marker_path = marker_dir.join(process_name);
             if use_new_binary {
-                std::fs::write(marker, "")
+                std::fs::write(marker_path, "")
             } else {
-                std::fs::remove_file(marker)
+                std::fs::remove_file(marker_path)
             }
             .expect("failed to create or remove the marker file");
             restart_with_same_config(&cluster, &metadata, std::slice::from_ref(process_name)).await;
@@ -644,10 +647,10 @@ fn cluster_keeps_serving_during_upgrade_from_be64bb09_and_rollback() {
         // Each phase of the test creates a tagged bucket that is named after the phase. The tags
         // are just an example of a bucket setting. They are written through the first gateway, and
         // read through both gateways.
-        let create_tagged_bucket = async |phase: &str| {
-            let client = cluster.client(0, phase);
+        let create_tagged_bucket = async |phase_name: &str| {
+            let client = cluster.client(0, phase_name);
             let tags = format!(
-                "<Tagging><TagSet><Tag><Key>phase</Key><Value>{phase}</Value></Tag></TagSet></Tagging>"
+                "<Tagging><TagSet><Tag><Key>phase</Key><Value>{phase_name}</Value></Tag></TagSet></Tagging>"
             );
             retry_until_success(async || client.create_bucket().await).await;
             let body = bytes::Bytes::from(tags);
@@ -658,11 +661,13 @@ fn cluster_keeps_serving_during_upgrade_from_be64bb09_and_rollback() {
             })
             .await;
         };
-        let assert_tagged = async |phases: &[&str]| {
-            for (gateway_index, phase) in (0..2)
-                .flat_map(|gateway_index| phases.iter().map(move |phase| (gateway_index, phase)))
-            {
-                let client = cluster.client(gateway_index, phase);
+        let assert_tagged = async |phase_names: &[&str]| {
+            for (gateway_index, phase_name) in (0..2).flat_map(|gateway_index| {
+                phase_names
+                    .iter()
+                    .map(move |phase_name| (gateway_index, phase_name))
+            }) {
+                let client = cluster.client(gateway_index, phase_name);
                 let response = retry_until_success(async || {
                     client
                         .ask("GET", None, &[("tagging", "")], &[], bytes::Bytes::new())
@@ -671,7 +676,7 @@ fn cluster_keeps_serving_during_upgrade_from_be64bb09_and_rollback() {
                 .await;
                 assert!(
                     String::from_utf8_lossy(&response.body)
-                        .contains(&format!("<Value>{phase}</Value>"))
+                        .contains(&format!("<Value>{phase_name}</Value>"))
                 );
             }
         };
@@ -703,7 +708,7 @@ fn cluster_keeps_serving_during_upgrade_from_be64bb09_and_rollback() {
         raise_level(&cluster, &metadata).await;
         create_tagged_bucket("after").await;
         assert_tagged(&["before", "mixed", "back", "after"]).await;
-        let (object_count, _) = load.finish().await;
+        let (object_count, _) = load.stop_and_wait().await;
         assert!(object_count > 10);
         for object_number in 1..=object_count {
             let body = Pattern::new(object_number, 1 + object_number * 7_001 % 400_000);
@@ -728,14 +733,14 @@ fn upgraded_three_node_cluster_restripes_and_then_tolerates_one_node_failure() {
     let launcher_path = test_dir.path().join("launcher");
     let release_binary =
         find_installed_tool("released/be64bb09/tenfour").unwrap_or(tenfour_binary().into());
-    let script = format!(
+    let launcher_script = format!(
         "#!/bin/sh\nshift 2\nexec '{}' \"$@\"\n",
         release_binary.display()
     );
-    std::fs::write(&launcher_path, script).expect("failed to write the launcher script");
+    std::fs::write(&launcher_path, launcher_script).expect("failed to write the launcher script");
     std::fs::set_permissions(&launcher_path, std::fs::Permissions::from_mode(0o755))
         .expect("failed to make the launcher script executable");
-    let options = [
+    let up_args = [
         "--nodes",
         "3",
         "--cache",
@@ -752,7 +757,7 @@ fn upgraded_three_node_cluster_restripes_and_then_tolerates_one_node_failure() {
     let cluster = TestCluster::try_start(
         &test_dir,
         1,
-        &[&options[..], &["--level", "3"]].concat(),
+        &[&up_args[..], &["--level", "3"]].concat(),
         &env_vars,
     )
     .expect("failed to start a cluster at level 3");
@@ -789,7 +794,7 @@ fn upgraded_three_node_cluster_restripes_and_then_tolerates_one_node_failure() {
     assert_eq!(fetch_status(&cluster)["nodes_that_may_be_lost"], 0);
     cluster.stop();
 
-    let cluster = TestCluster::start(&test_dir, 1, &[&options[..], &["--level", "4"]].concat());
+    let cluster = TestCluster::start(&test_dir, 1, &[&up_args[..], &["--level", "4"]].concat());
     block_on(async {
         let cluster_section = read_local_cluster_section(&cluster.data_dir)
             .expect("failed to read the cluster's configuration");
@@ -840,7 +845,7 @@ async fn store_objects_of_every_kind(client: &S3) -> Vec<(String, String)> {
         .create_upload("parts")
         .await
         .expect("failed to create the multipart upload");
-    let mut etags = Vec::new();
+    let mut part_etags = Vec::new();
     for (part_number, part_bytes) in [(1, 5 << 20), (2, 1000)] {
         let etag = client
             .upload_part(
@@ -850,10 +855,10 @@ async fn store_objects_of_every_kind(client: &S3) -> Vec<(String, String)> {
                 Pattern::new(part_number.into(), part_bytes),
             )
             .await;
-        etags.push(etag.expect("failed to upload a part"));
+        part_etags.push(etag.expect("failed to upload a part"));
     }
     client
-        .complete_upload("parts", &upload_id, &etags)
+        .complete_upload("parts", &upload_id, &part_etags)
         .await
         .expect("failed to complete the multipart upload");
     client

@@ -57,8 +57,8 @@ fn device_memory_error() -> CallError {
 fn batch_view_from_get_results(batch: GotMany) -> ViewPtr<BatchView> {
     let to_result_view = |result: Result<GotItem, Error>| match result {
         Ok(item) => {
-            let object = object_view(&item.object, item.range, &batch.served.carrier);
-            ResultView::success(object, item.offset)
+            let item_view = object_view(&item.object, item.range, &batch.served.carrier);
+            ResultView::success(item_view, item.offset)
         }
         Err(error) => {
             let mut error = CallError::from(error);

@@ -28,7 +28,7 @@ type DoneCallback = extern "C" fn(UserData, ViewPtr<ErrorView>);
 pub struct Call {
     cancel_tx: watch::Sender<bool>,
     /// How completion is reported; `None` for a synchronous call.
-    notifier: Option<Completion>,
+    notifier: Option<CompletionNotifier>,
 }
 
 impl Call {
@@ -40,7 +40,7 @@ impl Call {
 }
 
 #[derive(Clone)]
-enum Completion {
+enum CompletionNotifier {
     Callback(DoneCallback, UserData),
     Queue(Arc<Queue>, UserData),
 }
@@ -154,18 +154,21 @@ async fn run_to_completion<C: Future<Output = CallResult>>(
     call_result
 }
 
-impl Completion {
+impl CompletionNotifier {
     async fn notify(self, client: Arc<Client>, outcome: CallResult) {
         match self {
             Self::Callback(done_callback, user_data) => {
-                let callback = move || {
+                let invoke_callback = move || {
                     done_callback(
                         user_data,
                         outcome.map_or_else(|err| error_view(&err), |()| ViewPtr::NULL),
                     );
                 };
                 // Use a blocking thread, because the C callback may block or make further calls.
-                drop(tokio::task::spawn_blocking(move || run_callback(&client, callback)).await);
+                drop(
+                    tokio::task::spawn_blocking(move || run_callback(&client, invoke_callback))
+                        .await,
+                );
             }
             Self::Queue(queue, user_data) => {
                 queue
@@ -204,7 +207,7 @@ impl Queue {
     }
 }
 
-fn new_call_handle(notifier: Option<Completion>) -> Handle<Call> {
+fn new_call_handle(notifier: Option<CompletionNotifier>) -> Handle<Call> {
     Handle::new(Call {
         cancel_tx: watch::Sender::new(false),
         notifier,
@@ -213,7 +216,7 @@ fn new_call_handle(notifier: Option<Completion>) -> Handle<Call> {
 
 #[unsafe(no_mangle)]
 extern "C" fn tenfour_call_new(done: Option<DoneCallback>, context: UserData) -> Handle<Call> {
-    new_call_handle(done.map(|done| Completion::Callback(done, context)))
+    new_call_handle(done.map(|done| CompletionNotifier::Callback(done, context)))
 }
 
 #[unsafe(no_mangle)]
@@ -221,7 +224,7 @@ extern "C" fn tenfour_call_queued(queue: Handle<Queue>, context: UserData) -> Ha
     new_call_handle(
         queue
             .clone_arc()
-            .map(|queue| Completion::Queue(queue, context)),
+            .map(|queue| CompletionNotifier::Queue(queue, context)),
     )
 }
 

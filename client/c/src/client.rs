@@ -39,7 +39,7 @@ pub struct Client {
     runtime: Mutex<Option<Runtime>>,
     /// Number of calls in flight.
     in_flight_call_count: watch::Sender<usize>,
-    closed_tx: watch::Sender<bool>,
+    shutdown_tx: watch::Sender<bool>,
 }
 
 /// Counts as a call in flight until dropped.
@@ -72,7 +72,7 @@ impl Client {
             runtime_handle: runtime.handle().clone(),
             runtime: Mutex::new(Some(runtime)),
             in_flight_call_count: watch::Sender::new(0),
-            closed_tx: watch::Sender::new(false),
+            shutdown_tx: watch::Sender::new(false),
         })
     }
 
@@ -86,7 +86,7 @@ impl Client {
         }
         self.in_flight_call_count.send_modify(|count| *count += 1);
         let guard = CallGuard(self.clone());
-        if *self.closed_tx.borrow() {
+        if *self.shutdown_tx.borrow() {
             Err(CallError::cancelled(false))
         } else {
             Ok(guard)
@@ -97,9 +97,9 @@ impl Client {
     pub async fn wait_closed(&self) {
         // `wait_for` cannot fail, because `self` keeps the sender alive.
         drop(
-            self.closed_tx
+            self.shutdown_tx
                 .subscribe()
-                .wait_for(|is_closed| *is_closed)
+                .wait_for(|is_shutting_down| *is_shutting_down)
                 .await,
         );
     }
@@ -107,7 +107,7 @@ impl Client {
     /// Cancels all calls in flight, and waits until at most `max_remaining` of them are still
     /// running.
     fn cancel_calls_and_wait(&self, max_remaining: usize) {
-        self.closed_tx.send_replace(true);
+        self.shutdown_tx.send_replace(true);
         drop(
             self.runtime_handle.block_on(
                 self.in_flight_call_count
@@ -117,7 +117,7 @@ impl Client {
         );
     }
 
-    fn close(&self) {
+    fn shut_down(&self) {
         let runtime = self
             .runtime
             .lock()
@@ -165,15 +165,15 @@ extern "C" fn tenfour_client_free(client: Handle<Client>) {
             std::mem::forget(client);
         } else if std::ptr::eq(CALLBACK_CLIENT.get(), &*client) {
             client.cancel_calls_and_wait(1);
-            // The client is being freed from one of its own completion callbacks. `close` waits for
-            // that callback to return, so run `close` on another thread.
+            // The client is being freed from one of its own completion callbacks. `shut_down` waits for
+            // that callback to return, so run `shut_down` on another thread.
             drop(
                 std::thread::Builder::new()
                     .name("tenfour-end".to_owned())
-                    .spawn(move || client.close()),
+                    .spawn(move || client.shut_down()),
             );
         } else {
-            client.close();
+            client.shut_down();
         }
     });
 }

@@ -26,12 +26,14 @@ pub struct Upload {
     /// the upload is completed, not when it is created.
     precondition: Precondition,
     /// Uploaded parts and their sizes, by part number.
-    parts: Mutex<BTreeMap<u32, (NamedPart, u64)>>,
+    parts_and_sizes: Mutex<BTreeMap<u32, (NamedPart, u64)>>,
 }
 
 impl Upload {
     fn lock_parts(&self) -> MutexGuard<'_, BTreeMap<u32, (NamedPart, u64)>> {
-        self.parts.lock().unwrap_or_else(PoisonError::into_inner)
+        self.parts_and_sizes
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -62,7 +64,7 @@ extern "C" fn tenfour_upload_new(
                 .create_upload(&bucket, &key, &headers, None)
                 .await?;
             let c_upload_id = CString::new(upload_id.as_str()).unwrap_or_default();
-            let parts = Mutex::default();
+            let parts_and_sizes = Mutex::default();
             upload_out.set(|| {
                 Handle::new(Upload {
                     client,
@@ -71,7 +73,7 @@ extern "C" fn tenfour_upload_new(
                     upload_id,
                     c_upload_id,
                     precondition,
-                    parts,
+                    parts_and_sizes,
                 })
             });
             Ok(())

@@ -225,7 +225,7 @@ impl ToEntry for VersionEntry {
         match self {
             Self::Version {
                 key,
-                version: version_id,
+                version,
                 is_latest,
                 is_marker,
                 size,
@@ -237,7 +237,7 @@ impl ToEntry for VersionEntry {
                 is_marker: *is_marker,
                 modified_ms: to_c_millis(*modified_ms),
                 etag: strings.add(&etag.to_string()),
-                version_id: strings.add(version_id),
+                version_id: strings.add(version),
                 ..entry_for_key(key, strings)
             },
             Self::CommonPrefix(prefix) => EntryView {

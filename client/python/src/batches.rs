@@ -197,10 +197,10 @@ pub fn put_many(
         ..PutOptions::default()
     };
     let mut items = Vec::with_capacity(objects.len());
-    for (key, data) in objects {
+    for (key, python_buffer) in objects {
         let host_region = core
             .client
-            .adopt(require_host_memory(Memory::from_object(&data)?)?);
+            .adopt(require_host_memory(Memory::from_object(&python_buffer)?)?);
         let body = readable_slice(&host_region, 0..host_region.bytes())
             .map_err(|error| errors::to_exception(py, &error))?;
         items.push(PutItem::new(key, body).with_options(options.clone()));

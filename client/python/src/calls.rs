@@ -353,7 +353,7 @@ impl ClientCore {
         match result {
             // `InvalidRequest` may mean that the requested range does not fit in the destination.
             // Get the range's size with a HEAD to find out.
-            Err(Error::Refused(error)) if error.code == "InvalidRequest" => {
+            Err(Error::Refused(rejection)) if rejection.code == "InvalidRequest" => {
                 let head_response = self
                     .client
                     .head_object(request.bucket, request.key, &request.to_get_options())
@@ -362,7 +362,7 @@ impl ClientCore {
                 Err(Error::Refused(if needed_bytes > destination_bytes as u64 {
                     buffer_too_small_error(needed_bytes, destination_bytes)
                 } else {
-                    error
+                    rejection
                 }))
             }
             result => result,
@@ -457,7 +457,7 @@ impl ClientCore {
             let read_future = handle.read_at(position, &mut destination);
             return read_future
                 .await
-                .inspect(|length| self.record_copy(*length));
+                .inspect(|bytes_read| self.record_copy(*bytes_read));
         }
         let mut total_bytes_read = 0;
         for start in range.clone().step_by(GET_BYTES_MAX) {
@@ -587,10 +587,10 @@ impl ClientCore {
     /// Closes the connection gracefully and stops the runtime's threads. Blocks until both are
     /// done.
     pub fn close(mut self) {
-        let shutdown = self.take_shutdown();
+        let pending_shutdown = self.take_shutdown();
         drop(self);
-        if let Some(shutdown) = shutdown {
-            shutdown.run();
+        if let Some(pending_shutdown) = pending_shutdown {
+            pending_shutdown.run();
         }
     }
 
@@ -608,7 +608,7 @@ impl Drop for ClientCore {
     /// Shuts down on a separate thread, because the current thread may hold the GIL and must not
     /// block.
     fn drop(&mut self) {
-        let Some(shutdown) = self.take_shutdown() else {
+        let Some(pending_shutdown) = self.take_shutdown() else {
             return;
         };
         // If the thread cannot be spawned, the client is dropped without a graceful shutdown, and
@@ -616,7 +616,7 @@ impl Drop for ClientCore {
         drop(
             std::thread::Builder::new()
                 .name("tenfour-end".to_owned())
-                .spawn(|| shutdown.run()),
+                .spawn(|| pending_shutdown.run()),
         );
     }
 }

@@ -86,10 +86,10 @@ impl NativeHandle {
         if let Memory::Host(memory) = &mut memory
             && let Some(destination) = memory.as_mut_slice()
             && destination.len() as u64 <= COPY_UNDER_GIL_BYTES_MAX
-            && let Some(length) = self.handle.try_read_at(offset, destination)
+            && let Some(bytes_read) = self.handle.try_read_at(offset, destination)
         {
-            core.record_copy(length);
-            return Ok(length);
+            core.record_copy(bytes_read);
+            return Ok(bytes_read);
         }
         let destination = core.resolve_memory(py, memory)?;
         core.wait_or_disconnect(py, || async {

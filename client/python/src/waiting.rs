@@ -79,12 +79,12 @@ pub fn block_on_interruptibly<T: Send, C: Future<Output = Result<T, Error>>>(
         // Enter the runtime context, so that an interrupted call's future can spawn cleanup tasks
         // when it is dropped.
         let _runtime_guard = runtime_handle.enter();
-        let mut call = pin!(call());
+        let mut call_future = pin!(call());
         loop {
             let wait_once = async {
                 tokio::select! {
                     biased;
-                    result = timeout(SIGNAL_POLL_INTERVAL, call.as_mut()) => Some(result),
+                    result = timeout(SIGNAL_POLL_INTERVAL, call_future.as_mut()) => Some(result),
                     () = async { if let Some(cancellation) = &cancel_signal { cancellation.notified().await } else { pending().await } } => None,
                 }
             };

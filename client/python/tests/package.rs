@@ -20,14 +20,14 @@ fn test_binary_dir() -> PathBuf {
 /// Returns the Python interpreter of the virtual environment that `./check` installs. If the
 /// environment is missing, panics in CI. Outside CI, prints a skip notice and returns `None`.
 fn venv_python() -> Option<PathBuf> {
-    let python = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/venv/bin/python");
+    let python_path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/venv/bin/python");
     let try_import = |modules: &str| {
-        Command::new(&python)
+        Command::new(&python_path)
             .args(["-c", &format!("import {modules}")])
             .output()
     };
     if try_import("numpy, boto3").is_ok_and(|output| output.status.success()) {
-        return Some(python);
+        return Some(python_path);
     }
     let skip_reason =
         "target/venv with numpy and boto3 is missing: run ./check, which installs them";
@@ -37,7 +37,9 @@ fn venv_python() -> Option<PathBuf> {
 }
 
 fn assert_script_passes(script_name: &str, extra_arguments: &[&Path]) {
-    let Some(python) = venv_python() else { return };
+    let Some(python_path) = venv_python() else {
+        return;
+    };
     let library_path = test_binary_dir().join("lib_native.so");
     assert!(
         library_path.is_file(),
@@ -47,7 +49,7 @@ fn assert_script_passes(script_name: &str, extra_arguments: &[&Path]) {
     let script_path = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("tests")
         .join(script_name);
-    let output = Command::new(python)
+    let output = Command::new(python_path)
         .arg(script_path)
         .arg("--native")
         .arg(library_path)
@@ -70,9 +72,11 @@ fn array_checks_pass() {
 
 #[test]
 fn type_hints_pass_mypy() {
-    let Some(python) = venv_python() else { return };
+    let Some(python_path) = venv_python() else {
+        return;
+    };
     let manifest_dir = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let mut mypy_command = Command::new(python);
+    let mut mypy_command = Command::new(python_path);
     mypy_command
         .args(["-m", "mypy", "--strict"])
         .arg(manifest_dir.join("tests/check_types.py"));

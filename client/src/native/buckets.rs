@@ -4,7 +4,7 @@
 //! specially encoded bucket name.
 
 use super::config::ListOptions;
-use super::error::{Error, Failure, unexpected_response};
+use super::error::{AttemptFailure, Error, unexpected_response};
 use super::link::{Link, RequestEvent};
 use super::objects::object_request;
 use super::results::Bucket;
@@ -19,12 +19,12 @@ use tenfour_types::native::{
 /// Returns whether `failure` means that the gateway is too old to support bucket operations over
 /// RDMA. Such a gateway rejects them with `InvalidBucketName` even if the name is valid. `bucket`
 /// is empty for ListBuckets.
-fn is_unsupported_by_gateway(bucket: &str, failure: &Failure) -> bool {
+fn is_unsupported_by_gateway(bucket: &str, failure: &AttemptFailure) -> bool {
     failure.error.code() == Some("InvalidBucketName")
         && (bucket.is_empty() || BucketName::new(bucket).is_ok())
 }
 
-fn gateway_too_old_failure() -> Failure {
+fn gateway_too_old_failure() -> AttemptFailure {
     let message = "The gateway runs an older release that does not support bucket operations over RDMA. \
          Upgrade the gateway, or configure the client with the gateway's HTTP address.";
     let (code, message) = ("NotImplemented".to_owned(), message.to_owned());
@@ -44,7 +44,7 @@ impl Client {
             match route {
                 Route::Http(http) => http.create_bucket(bucket).await,
                 Route::Rdma(link) => {
-                    let mode = TransferMode::Pull(Vec::new());
+                    let transfer_mode = TransferMode::Pull(Vec::new());
                     let empty_body_digest = *blake3::hash(&[]).as_bytes();
                     let content = Content {
                         size: 0,
@@ -52,7 +52,7 @@ impl Client {
                         md5: None,
                         checksum: None,
                         checksum_kind: None,
-                        mode,
+                        mode: transfer_mode,
                     };
                     let operation = Operation::Put {
                         headers: Default::default(),
@@ -63,7 +63,7 @@ impl Client {
                         Ok(Response::Stored { .. }) => Ok(()),
                         Ok(_) => Err(unexpected_response()),
                         Err(failure) if is_unsupported_by_gateway(bucket, &failure) => {
-                            match &self.inner.http {
+                            match &self.inner.http_client {
                                 Some(http) => http.create_bucket(bucket).await,
                                 None => Err(gateway_too_old_failure()),
                             }
@@ -74,7 +74,7 @@ impl Client {
             }
         };
         match self.with_retries(&mut retry_state, attempt_once).await {
-            Err(Error::Refused(error)) if error.code == "BucketAlreadyOwnedByYou" => Ok(()),
+            Err(Error::Refused(rejection)) if rejection.code == "BucketAlreadyOwnedByYou" => Ok(()),
             Err(Error::OutcomeUnknown)
                 if retry_state.unknown_outcome_then_rejected_with("BucketAlreadyOwnedByYou") =>
             {
@@ -106,7 +106,7 @@ impl Client {
                         Ok(Response::Deleted) => Ok(()),
                         Ok(_) => Err(unexpected_response()),
                         Err(failure) if is_unsupported_by_gateway(bucket, &failure) => {
-                            match &self.inner.http {
+                            match &self.inner.http_client {
                                 Some(http) => http.delete_bucket(bucket).await,
                                 None => Err(gateway_too_old_failure()),
                             }
@@ -133,7 +133,10 @@ impl Client {
             match route {
                 Route::Http(http) => http.list_buckets().await,
                 Route::Rdma(link) => {
-                    match (self.list_buckets_over_rdma(&link).await, &self.inner.http) {
+                    match (
+                        self.list_buckets_over_rdma(&link).await,
+                        &self.inner.http_client,
+                    ) {
                         (Err(failure), Some(http)) if is_unsupported_by_gateway("", &failure) => {
                             http.list_buckets().await
                         }
@@ -153,7 +156,7 @@ impl Client {
         link: &Arc<Link>,
         bucket: &str,
         operation: Operation,
-    ) -> Result<Response, Failure> {
+    ) -> Result<Response, AttemptFailure> {
         Ok(self
             .send_simple_request(
                 link,
@@ -164,7 +167,10 @@ impl Client {
             .0)
     }
 
-    async fn list_buckets_over_rdma(&self, link: &Arc<Link>) -> Result<Vec<Bucket>, Failure> {
+    async fn list_buckets_over_rdma(
+        &self,
+        link: &Arc<Link>,
+    ) -> Result<Vec<Bucket>, AttemptFailure> {
         let mut buckets = Vec::new();
         let options = ListOptions {
             most: u64::MAX,
@@ -200,7 +206,7 @@ mod tests {
     fn rejection_by_old_gateway_is_not_mistaken_for_invalid_name() {
         let failure_with_code = |code: &str| {
             let (code, message) = (code.to_owned(), String::new());
-            Failure::from(Refusal {
+            AttemptFailure::from(Refusal {
                 code,
                 message,
                 retry: Retry::Never,

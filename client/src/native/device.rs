@@ -13,14 +13,14 @@
 //! ended.
 
 use super::config::{GetOptions, PutDestination, PutMode, PutOptions};
-use super::error::{Error, Failure, unexpected_response};
+use super::error::{AttemptFailure, Error, unexpected_response};
 use super::link::{GRANT_BYTES_MAX, GRANT_TTL, Link, RequestGrants};
 use super::objects::{object_request, parse_read_response};
 use super::put::{PutCall, StoredWithVersionId, await_put_response};
 use super::ranged_read::SplitRead;
 use super::results::{Got, Served, Stored};
 use super::retry::{RetrySafety, RetryState};
-use super::versions::{is_selector_unsupported_error, translate_unsupported_error};
+use super::versions::{is_selector_unsupported_error, translate_unsupported_selector_error};
 use super::{Client, Route};
 use std::fmt;
 use std::ops::Range;
@@ -135,8 +135,8 @@ fn log_copy_fallback(reason: &str) {
     });
 }
 
-fn gpu_failure(error: &PointerError) -> Failure {
-    Failure::not_applied(Error::Config(format!("cannot use the GPU memory: {error}")))
+fn gpu_error_to_failure(error: &PointerError) -> AttemptFailure {
+    AttemptFailure::not_applied(Error::Config(format!("cannot use the GPU memory: {error}")))
 }
 
 impl Client {
@@ -177,11 +177,11 @@ impl Client {
                 Err(failure) => Err(failure),
             };
             match result.and_then(|result| result.check_range(options)) {
-                Ok(result) => return Ok(result),
+                Ok(read_output) => return Ok(read_output),
                 Err(failure) => retry_state
                     .wait_for_retry(failure)
                     .await
-                    .map_err(|error| translate_unsupported_error(bucket, error))?,
+                    .map_err(|error| translate_unsupported_selector_error(bucket, error))?,
             }
         }
     }
@@ -278,7 +278,7 @@ impl Client {
         put_call: PutCall<'_>,
         source_region: &DeviceRegion,
         cached_digest: &mut Option<[u8; 32]>,
-    ) -> Result<Option<StoredWithVersionId>, Failure> {
+    ) -> Result<Option<StoredWithVersionId>, AttemptFailure> {
         if put_call.options.mode == PutMode::Push {
             return Ok(None);
         }
@@ -327,10 +327,10 @@ impl Client {
         bucket_and_key: (&str, &str),
         destination_region: &DeviceRegion,
         options: &GetOptions,
-    ) -> Result<Got, Failure> {
+    ) -> Result<Got, AttemptFailure> {
         if let Route::Rdma(link) = route
             && let Some(exported_memory) = self.export_for_rdma(link, destination_region).await?
-            && let Some(result) = self
+            && let Some(read_output) = self
                 .get_in_place(
                     link,
                     bucket_and_key,
@@ -339,7 +339,7 @@ impl Client {
                 )
                 .await?
         {
-            return Ok(result);
+            return Ok(read_output);
         }
         let chunk_bytes = HOST_COPY_CHUNK_BYTES.min(self.inner.domain.pool().capacity_bytes());
         if destination_region.len() <= chunk_bytes {
@@ -383,7 +383,7 @@ impl Client {
         bucket_and_key: (&str, &str),
         (exported_memory, destination_region): (&ExportedRegion, &DeviceRegion),
         options: &GetOptions,
-    ) -> Result<Option<Got>, Failure> {
+    ) -> Result<Option<Got>, AttemptFailure> {
         if destination_region.len() <= GRANT_BYTES_MAX {
             return self
                 .get_chunk_in_place(
@@ -428,7 +428,7 @@ impl Client {
         (bucket, key): (&str, &str),
         (exported_memory, destination_region): (&ExportedRegion, &DeviceRegion),
         options: &GetOptions,
-    ) -> Result<Option<Got>, Failure> {
+    ) -> Result<Option<Got>, AttemptFailure> {
         let grant = link.core.connection.grant_device_write(
             exported_memory,
             destination_region.range.clone(),
@@ -450,7 +450,7 @@ impl Client {
         let reply = call
             .wait_for_reply(self.response_timeout(destination_region.len()))
             .await;
-        let reply = reply.map_err(|_| Failure::connection_broken(false))?;
+        let reply = reply.map_err(|_| AttemptFailure::connection_broken(false))?;
         for grant in reply.grants.device_grants {
             grant.revoke().await;
         }
@@ -458,7 +458,7 @@ impl Client {
             carrier: link.transport_name().to_owned(),
             fabric: reply.node_transport,
         };
-        let (result, expected_digest) =
+        let (read_output, expected_digest) =
             parse_read_response(reply.result?, destination_region.len(), transport_info)?;
         // The grants are revoked, so the gateway can no longer change the data. Make the gateway's
         // RDMA writes visible to GPU kernels, and then verify the digest.
@@ -466,10 +466,14 @@ impl Client {
             Ok(allocation.cuda_region.flush_rdma_writes()?)
         })
         .await?;
-        if self.digest_on_gpu(destination_region, result.bytes).await? == expected_digest {
-            Ok(Some(result))
+        if self
+            .digest_on_gpu(destination_region, read_output.bytes)
+            .await?
+            == expected_digest
+        {
+            Ok(Some(read_output))
         } else {
-            Err(Failure::not_applied(Error::Corrupt))
+            Err(AttemptFailure::not_applied(Error::Corrupt))
         }
     }
 
@@ -480,22 +484,22 @@ impl Client {
         (bucket, key): (&str, &str),
         destination_region: &DeviceRegion,
         options: &GetOptions,
-    ) -> Result<Got, Failure> {
+    ) -> Result<Got, AttemptFailure> {
         let buffer = self.buffer(destination_region.len()).await?;
         let (buffer, result) = match route {
             Route::Rdma(link) => self.get_over_rdma(link, bucket, key, buffer, options).await,
             Route::Http(http) => http.get(bucket, key, buffer, options).await,
         };
-        let (result, mut buffer) = (result?, buffer.ok_or_else(unexpected_response)?);
-        buffer.truncate(result.bytes);
+        let (read_output, mut buffer) = (result?, buffer.ok_or_else(unexpected_response)?);
+        buffer.truncate(read_output.bytes);
         self.run_gpu_call(
             destination_region,
-            result.bytes,
+            read_output.bytes,
             move |allocation, offset| allocation.cuda_region.write(offset, &buffer),
         )
         .await?;
-        self.inner.record_copy(result.bytes);
-        Ok(result)
+        self.inner.record_copy(read_output.bytes);
+        Ok(read_output)
     }
 
     /// Copies the region to host memory, for an ordinary PUT.
@@ -527,7 +531,7 @@ impl Client {
         &self,
         link: &Link,
         region: &DeviceRegion,
-    ) -> Result<Option<ExportedRegion>, Failure> {
+    ) -> Result<Option<ExportedRegion>, AttemptFailure> {
         if region.len() < ZERO_COPY_BYTES_MIN {
             return Ok(None);
         }
@@ -557,7 +561,11 @@ impl Client {
     }
 
     /// Computes the BLAKE3 digest of the region's first `len` bytes on the GPU.
-    async fn digest_on_gpu(&self, region: &DeviceRegion, len: usize) -> Result<[u8; 32], Failure> {
+    async fn digest_on_gpu(
+        &self,
+        region: &DeviceRegion,
+        len: usize,
+    ) -> Result<[u8; 32], AttemptFailure> {
         let compute_digest = move |allocation: &DeviceAllocation, offset: usize| {
             allocation.cuda_region.blake3(offset..offset + len)
         };
@@ -572,13 +580,13 @@ impl Client {
         region: &DeviceRegion,
         transfer_bytes: usize,
         gpu_call: impl FnOnce(&DeviceAllocation, usize) -> Result<T, PointerError> + Send + 'static,
-    ) -> Result<T, Failure> {
+    ) -> Result<T, AttemptFailure> {
         let region = region.clone();
         let task =
             tokio::task::spawn_blocking(move || gpu_call(&region.allocation, region.range.start));
         match timeout(self.response_timeout(transfer_bytes).scaled(), task).await {
-            Ok(Ok(gpu_result)) => gpu_result.map_err(|error| gpu_failure(&error)),
-            Ok(Err(_)) | Err(_) => Err(Failure::not_applied(Error::Config(
+            Ok(Ok(gpu_result)) => gpu_result.map_err(|error| gpu_error_to_failure(&error)),
+            Ok(Err(_)) | Err(_) => Err(AttemptFailure::not_applied(Error::Config(
                 "a call to the GPU driver timed out or panicked".to_owned(),
             ))),
         }
@@ -589,7 +597,7 @@ impl Client {
 /// Otherwise returns the grant or its error.
 fn grant_or_copy_fallback(
     grant_result: Result<DeviceGrant, GrantError>,
-) -> Result<Option<DeviceGrant>, Failure> {
+) -> Result<Option<DeviceGrant>, AttemptFailure> {
     match grant_result {
         Ok(grant) => Ok(Some(grant)),
         Err(error @ (GrantError::NotShared | GrantError::NoResources)) => {

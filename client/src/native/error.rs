@@ -90,7 +90,7 @@ impl Error {
     /// Returns the S3 error code, if the gateway rejected the request.
     pub fn code(&self) -> Option<&str> {
         match self {
-            Self::Refused(error) => Some(&error.code),
+            Self::Refused(rejection) => Some(&rejection.code),
             _ => None,
         }
     }
@@ -139,13 +139,13 @@ impl std::error::Error for NotConnected {
 
 /// The error of one attempt at a call, and whether that attempt may have taken effect.
 #[derive(Debug, Clone)]
-pub(crate) struct Failure {
+pub(crate) struct AttemptFailure {
     pub(crate) error: Error,
     /// Whether the request may have taken effect.
     pub(crate) may_have_applied: bool,
 }
 
-impl Failure {
+impl AttemptFailure {
     /// Creates a failure that definitely had no effect.
     pub(crate) fn not_applied(error: Error) -> Self {
         Self {
@@ -168,17 +168,17 @@ impl Failure {
     }
 }
 
-impl From<Refusal> for Failure {
-    fn from(error: Refusal) -> Self {
-        let may_have_applied = error.retry == Retry::OutcomeUnknown;
+impl From<Refusal> for AttemptFailure {
+    fn from(rejection: Refusal) -> Self {
+        let may_have_applied = rejection.retry == Retry::OutcomeUnknown;
         Self {
-            error: Error::Refused(error),
+            error: Error::Refused(rejection),
             may_have_applied,
         }
     }
 }
 
-impl From<GrantError> for Failure {
+impl From<GrantError> for AttemptFailure {
     fn from(error: GrantError) -> Self {
         match error {
             GrantError::Disconnected => Self::connection_broken(false),
@@ -199,25 +199,25 @@ impl From<ConnectError> for Error {
     }
 }
 
-impl From<Error> for Failure {
+impl From<Error> for AttemptFailure {
     fn from(error: Error) -> Self {
         Self::not_applied(error)
     }
 }
 
-impl From<Failure> for Error {
-    fn from(failure: Failure) -> Self {
+impl From<AttemptFailure> for Error {
+    fn from(failure: AttemptFailure) -> Self {
         failure.error
     }
 }
 
 /// Builds the error for a response that does not match its request.
-pub(super) fn unexpected_response() -> Failure {
-    Failure::not_applied(Error::Untrusted("its response does not match the request"))
+pub(super) fn unexpected_response() -> AttemptFailure {
+    AttemptFailure::not_applied(Error::Untrusted("its response does not match the request"))
 }
 
 /// Builds the same error that a gateway returns for a range that does not fit in the buffer.
-pub(super) fn buffer_too_small_failure(needed_bytes: u64, buffer_bytes: usize) -> Failure {
+pub(super) fn buffer_too_small_failure(needed_bytes: u64, buffer_bytes: usize) -> AttemptFailure {
     let message = format!(
         "The range has {needed_bytes} bytes, but the client's buffer holds only {buffer_bytes}. Pass a \
          larger buffer or request a smaller range."
@@ -241,10 +241,10 @@ mod tests {
         assert!(
             matches!(&error, Error::Connect(reason) if matches!(**reason, ConnectError::Timeout))
         );
-        let text = "failed to connect: tcp:127.0.0.1:9: connection timed out";
+        let expected_message = "failed to connect: tcp:127.0.0.1:9: connection timed out";
         assert_eq!(
             (error.to_string().as_str(), error.is_retryable()),
-            (text, true)
+            (expected_message, true)
         );
     }
 }

@@ -24,11 +24,11 @@ mod open;
 pub use open::OpenOptions;
 
 use super::config::GetOptions;
-use super::error::{Error, Failure, unexpected_response};
+use super::error::{AttemptFailure, Error, unexpected_response};
 use super::results::Got;
 use super::retry::{RetrySafety, RetryState};
 use super::{Buffer, Client, DeviceRegion, Route};
-use binding::{Binding, is_version_gone};
+use binding::{HandleBinding, is_version_gone};
 use bytes::Bytes;
 use loaded::LoadedCopy;
 use std::fmt;
@@ -62,7 +62,7 @@ struct HandleInner {
     options: OpenOptions,
     /// How reads reach the opened version: through a gateway session that pins it, or with
     /// conditional GETs. `None` once the handle is closed.
-    binding: RwLock<Option<Arc<Binding>>>,
+    binding: RwLock<Option<Arc<HandleBinding>>>,
     /// Held while the object is opened again, so that concurrent reads do that only once.
     reopen_lock: tokio::sync::Mutex<()>,
     /// Held while asking the gateway to load the object. Each load returns RDMA read permissions,
@@ -70,7 +70,7 @@ struct HandleInner {
     load_lock: tokio::sync::Mutex<()>,
     /// Whether a load was ever requested. If so, the object is loaded again after it is reopened.
     was_load_requested: AtomicBool,
-    gateway_copy: RwLock<Option<Arc<LoadedCopy>>>,
+    loaded_copy: RwLock<Option<Arc<LoadedCopy>>>,
     /// Earliest time to load the object again. Set when the gateway withdraws its in-memory copy.
     /// After this time, the next successful read request starts a load in the background.
     reload_at: RwLock<Option<Instant>>,
@@ -146,11 +146,11 @@ impl ObjectHandle {
 
     /// Returns how reads are served at the moment.
     pub fn mode(&self) -> ReadMode {
-        match (self.usable_loaded_copy(), self.binding().as_deref()) {
+        match (self.usable_loaded_copy(), self.current_binding().as_deref()) {
             (Some(copy), _) if copy.is_mapped() => ReadMode::Mapped,
             (Some(_), _) => ReadMode::RdmaRead,
-            (None, Ok(Binding::Pinned(_))) => ReadMode::Request,
-            (None, Ok(Binding::Unpinned { .. })) => ReadMode::Unpinned,
+            (None, Ok(HandleBinding::Pinned(_))) => ReadMode::Request,
+            (None, Ok(HandleBinding::Unpinned { .. })) => ReadMode::Unpinned,
             (None, Err(_)) => ReadMode::Closed,
         }
     }
@@ -171,30 +171,24 @@ impl ObjectHandle {
             return Ok(());
         }
         let binding = self.binding_or_reopen().await?;
-        let Binding::Pinned(pin) = &*binding else {
+        let HandleBinding::Pinned(pin) = &*binding else {
             let message = "One-sided reads need a gateway that supports object handles, and a connection over shm or \
                            verbs.";
             return Err(permanent_error(ONE_SIDED_UNAVAILABLE, message.to_owned()));
         };
-        let (inner, (unmap_signal, unmap_receiver)) =
-            (&self.inner, tokio::sync::oneshot::channel());
-        let load_future = LoadedCopy::load(
-            &inner.client,
-            pin,
-            self.size(),
-            &inner.options,
-            unmap_signal,
-        );
-        replace_locked(&inner.gateway_copy, Some(Arc::new(load_future.await?)));
+        let (inner, (unmap_tx, unmap_rx)) = (&self.inner, tokio::sync::oneshot::channel());
+        let load_future =
+            LoadedCopy::load(&inner.client, pin, self.size(), &inner.options, unmap_tx);
+        replace_locked(&inner.loaded_copy, Some(Arc::new(load_future.await?)));
         // When the gateway withdraws its in-memory copy, it counts that memory as free. But the
         // memory stays allocated while this client has it mapped. Spawn a task that unmaps the copy
         // promptly, even if the handle is idle.
         let weak_inner = Arc::downgrade(inner);
         tokio::spawn(async move {
-            let _ = unmap_receiver.await;
+            let _ = unmap_rx.await;
             if let Some(inner) = weak_inner.upgrade() {
                 let mut loaded_copy_guard = inner
-                    .gateway_copy
+                    .loaded_copy
                     .write()
                     .unwrap_or_else(PoisonError::into_inner);
                 if loaded_copy_guard
@@ -212,10 +206,10 @@ impl ObjectHandle {
     /// which is less than the destination's length only at the end of the object. After a failure,
     /// the destination's content is unspecified.
     pub async fn read_at(&self, offset: u64, destination: &mut [u8]) -> Result<usize, Error> {
-        if let Some(length) = self.read_one_sided(offset, destination).await {
-            return Ok(length);
+        if let Some(bytes_read) = self.read_one_sided(offset, destination).await {
+            return Ok(bytes_read);
         }
-        self.binding()?;
+        self.current_binding()?;
         let client = &self.inner.client;
         let length = self.clamp_to_object_end(offset, destination.len());
         let pool_bytes = client.inner.domain.pool().capacity_bytes();
@@ -252,7 +246,7 @@ impl ObjectHandle {
         mut destination: Buffer,
     ) -> (Option<Buffer>, Result<usize, Error>) {
         match self.read_one_sided(offset, &mut destination).await {
-            Some(length) => (Some(destination), Ok(length)),
+            Some(bytes_read) => (Some(destination), Ok(bytes_read)),
             None => self.read_by_request(offset, destination).await,
         }
     }
@@ -282,7 +276,7 @@ impl ObjectHandle {
                 Err(failure) => Err(failure),
             };
             match result.and_then(|result| result.check_range(&options)) {
-                Ok(result) => return Ok(result.bytes),
+                Ok(read_output) => return Ok(read_output.bytes),
                 Err(failure) => {
                     self.prepare_retry(&binding, failure, &mut retry_state)
                         .await?;
@@ -317,8 +311,8 @@ impl ObjectHandle {
     /// reads fail with the code `NoSuchHandle`.
     pub async fn close(&self) {
         let binding = replace_locked(&self.inner.binding, None);
-        replace_locked(&self.inner.gateway_copy, None);
-        if let Some(Binding::Pinned(pin)) = binding.as_deref() {
+        replace_locked(&self.inner.loaded_copy, None);
+        if let Some(HandleBinding::Pinned(pin)) = binding.as_deref() {
             pin.close().await;
         }
     }
@@ -328,7 +322,7 @@ impl ObjectHandle {
     }
 
     fn usable_loaded_copy(&self) -> Option<Arc<LoadedCopy>> {
-        let copy = read_lock(&self.inner.gateway_copy).clone();
+        let copy = read_lock(&self.inner.loaded_copy).clone();
         copy.filter(|copy| !copy.is_withdrawn())
     }
 
@@ -353,8 +347,8 @@ impl ObjectHandle {
         // Yield occasionally. Mapped reads never wait, so a loop of them would starve the task that
         // learns when the gateway withdraws its copy.
         tokio::task::coop::consume_budget().await;
-        if let Some(length) = self.try_read_at(offset, destination) {
-            return Some(length);
+        if let Some(bytes_read) = self.try_read_at(offset, destination) {
+            return Some(bytes_read);
         }
         let length = self.clamp_to_object_end(offset, destination.len());
         let copy = self.usable_loaded_copy()?;
@@ -367,7 +361,7 @@ impl ObjectHandle {
     /// Returns the options for a GET of this range of the opened version, or `None` if the range is
     /// empty or past the end. Fails if the handle is closed.
     fn request_options(&self, offset: u64, length: usize) -> Result<Option<GetOptions>, Error> {
-        self.binding()?;
+        self.current_binding()?;
         let length = self.clamp_to_object_end(offset, length) as u64;
         Ok((length > 0).then(|| GetOptions {
             range: native::Range::From(offset, Some(offset + length)),
@@ -416,7 +410,7 @@ impl ObjectHandle {
             let attempt_failure = match result.and_then(|result| result.check_range(&options)) {
                 Ok(Got { bytes, served, .. }) => {
                     client.record_transfer_if_copied(is_caller_memory, &served, bytes);
-                    self.reload_if_due();
+                    self.spawn_reload_if_due();
                     return (buffer, Ok(bytes));
                 }
                 Err(failure) => failure,
@@ -433,7 +427,7 @@ impl ObjectHandle {
         }
     }
 
-    fn reload_if_due(&self) {
+    fn spawn_reload_if_due(&self) {
         let reload_at = *read_lock(&self.inner.reload_at);
         if reload_at.is_some_and(|time| time <= Instant::now())
             && replace_locked(&self.inner.reload_at, None).is_some()
@@ -447,18 +441,18 @@ impl ObjectHandle {
     /// not be retried.
     async fn prepare_retry(
         &self,
-        binding: &Arc<Binding>,
-        mut failure: Failure,
+        binding: &Arc<HandleBinding>,
+        mut failure: AttemptFailure,
         retry_state: &mut RetryState,
     ) -> Result<(), Error> {
         if failure.error.code() == Some(NO_SUCH_HANDLE) || is_version_gone(&failure.error) {
             self.reopen(binding).await?;
-            failure = Failure::connection_broken(false);
+            failure = AttemptFailure::connection_broken(false);
         }
         retry_state.wait_for_retry(failure).await
     }
 
-    fn binding(&self) -> Result<Arc<Binding>, Error> {
+    fn current_binding(&self) -> Result<Arc<HandleBinding>, Error> {
         read_lock(&self.inner.binding).clone().ok_or_else(|| {
             let message = format!(
                 "Cannot use object {}: its handle is closed. Open the object again.",
@@ -468,13 +462,13 @@ impl ObjectHandle {
         })
     }
 
-    async fn binding_or_reopen(&self) -> Result<Arc<Binding>, Error> {
-        let binding = self.binding()?;
+    async fn binding_or_reopen(&self) -> Result<Arc<HandleBinding>, Error> {
+        let binding = self.current_binding()?;
         if !binding.needs_reopening(&self.inner.client).await {
             return Ok(binding);
         }
         self.reopen(&binding).await?;
-        self.binding()
+        self.current_binding()
     }
 }
 

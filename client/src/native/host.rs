@@ -21,7 +21,7 @@
 //! Dropping a future or interrupting a thread only abandons the response.
 
 use super::config::GetOptions;
-use super::error::{Failure, unexpected_response};
+use super::error::{AttemptFailure, unexpected_response};
 use super::link::Link;
 use super::ranged_read::SplitRead;
 use super::results::{Got, Served};
@@ -34,7 +34,7 @@ use tenfour_rdma::{Buffer, Frozen, HostMemory, HostRegion};
 
 /// A boxed GET future.
 type BoxedGetFuture<'a> =
-    Pin<Box<dyn Future<Output = (Option<Buffer>, Result<Got, Failure>)> + Send + 'a>>;
+    Pin<Box<dyn Future<Output = (Option<Buffer>, Result<Got, AttemptFailure>)> + Send + 'a>>;
 
 /// Chunk size in bytes for reads into memory that the RDMA device could not register.
 const STAGED_READ_CHUNK_BYTES: usize = 512 << 10;
@@ -101,7 +101,7 @@ impl Client {
         &self,
         link: &Link,
         source: Frozen,
-    ) -> Result<Frozen, Failure> {
+    ) -> Result<Frozen, AttemptFailure> {
         if link.core.connection.can_send_in_place(&source) {
             return Ok(source);
         }
@@ -142,7 +142,7 @@ impl Client {
         (bucket, key): (&str, &str),
         destination: &mut [u8],
         options: &GetOptions,
-    ) -> Result<Got, Failure> {
+    ) -> Result<Got, AttemptFailure> {
         let split_read =
             SplitRead::start_with_head(self, link, (bucket, key), options, destination.len())
                 .await?;
@@ -160,9 +160,9 @@ impl Client {
                 .ok_or_else(unexpected_response)?;
             chunk_destination.copy_from_slice(&staging_buffer.ok_or_else(unexpected_response)?);
         }
-        let result = split_read.into_result();
-        self.inner.record_copy(result.bytes);
-        Ok(result)
+        let read_output = split_read.into_result();
+        self.inner.record_copy(read_output.bytes);
+        Ok(read_output)
     }
 }
 

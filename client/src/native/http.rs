@@ -20,7 +20,7 @@ use super::config::{
     ClientConfig, CompleteOptions, GetOptions, ListOptions, PutDestination, PutOptions,
 };
 use super::digest::{ChecksumVerifier, sha256_digest};
-use super::error::{Error, Failure, buffer_too_small_failure, unexpected_response};
+use super::error::{AttemptFailure, Error, buffer_too_small_failure, unexpected_response};
 use super::put::StoredWithVersionId;
 use super::results::{Bucket, Completed, Deleted, Got, Head, Served, Stored};
 use crate::signed::{
@@ -53,7 +53,7 @@ fn http_object_request(
     method: Method,
     bucket: &str,
     key: &str,
-) -> Result<UnsignedRequest<'static>, Failure> {
+) -> Result<UnsignedRequest<'static>, AttemptFailure> {
     let (bucket, selector) = VersionSelector::split_bucket_field(bucket);
     let mut request = UnsignedRequest::new(
         method,
@@ -69,7 +69,7 @@ fn http_object_request(
 fn version_id_from_headers(headers: &HeaderMap) -> Option<String> {
     headers
         .get("x-amz-version-id")
-        .and_then(|id| id.to_str().ok())
+        .and_then(|header_value| header_value.to_str().ok())
         .map(str::to_owned)
 }
 
@@ -79,7 +79,7 @@ fn http_read_request(
     bucket: &str,
     key: &str,
     options: &GetOptions,
-) -> Result<UnsignedRequest<'static>, Failure> {
+) -> Result<UnsignedRequest<'static>, AttemptFailure> {
     let mut request = http_object_request(method, bucket, key)?;
     request.headers = read_request_headers(options)?;
     if let Range::Part(part_number) = options.range {
@@ -128,7 +128,7 @@ impl HttpClient {
         &self,
         request: UnsignedRequest<'_>,
         is_mutation: bool,
-    ) -> Result<Response<Incoming>, Failure> {
+    ) -> Result<Response<Incoming>, AttemptFailure> {
         let response = self.signed_http.send(request).await;
         if matches!(response, Ok(_) | Err(ClientError::Status { .. })) {
             self.server_has_responded.store(true, Ordering::Relaxed);
@@ -150,7 +150,7 @@ impl HttpClient {
         key: &str,
         mut destination: Buffer,
         options: &GetOptions,
-    ) -> (Option<Buffer>, Result<Got, Failure>) {
+    ) -> (Option<Buffer>, Result<Got, AttemptFailure>) {
         let result = self.get_into(bucket, key, &mut destination, options).await;
         (Some(destination), result)
     }
@@ -161,7 +161,7 @@ impl HttpClient {
         key: &str,
         destination: &mut [u8],
         options: &GetOptions,
-    ) -> Result<Got, Failure> {
+    ) -> Result<Got, AttemptFailure> {
         let response = self
             .send(http_read_request(Method::GET, bucket, key, options)?, false)
             .await?;
@@ -193,10 +193,10 @@ impl HttpClient {
             unfilled_buffer = rest;
         }
         if !unfilled_buffer.is_empty() {
-            return Err(Failure::connection_broken(false));
+            return Err(AttemptFailure::connection_broken(false));
         }
         if !verifier.is_none_or(ChecksumVerifier::matches) {
-            return Err(Failure::not_applied(Error::Corrupt));
+            return Err(AttemptFailure::not_applied(Error::Corrupt));
         }
         Ok(Got {
             object,
@@ -213,7 +213,7 @@ impl HttpClient {
         bucket: &str,
         key: &str,
         options: &GetOptions,
-    ) -> Result<Head, Failure> {
+    ) -> Result<Head, AttemptFailure> {
         let mut response = self
             .send(
                 http_read_request(Method::HEAD, bucket, key, options)?,
@@ -223,7 +223,7 @@ impl HttpClient {
         // The request asked for checksums, which requires access to the object's encryption key.
         // That may be why it was rejected, but a HEAD error has no body that could confirm it.
         // Retry without asking for checksums.
-        let may_lack_key_access = |failure: &Failure| {
+        let may_lack_key_access = |failure: &AttemptFailure| {
             matches!(
                 failure.error.code(),
                 Some("AccessDenied" | "InvalidRequest")
@@ -251,7 +251,7 @@ impl HttpClient {
         key: &str,
         body: &Frozen,
         options: &PutOptions,
-    ) -> Result<StoredWithVersionId, Failure> {
+    ) -> Result<StoredWithVersionId, AttemptFailure> {
         let mut request = http_object_request(Method::PUT, bucket, key)?;
         if let Some(checksum) = &options.checksum {
             request.headers.push((
@@ -291,7 +291,8 @@ impl HttpClient {
         // An S3 server always sends an ETag. A response without one may come from a proxy, so the
         // PUT's outcome is unknown.
         let headers = response.headers();
-        let etag = etag_from_headers(headers).ok_or_else(|| Failure::connection_broken(true))?;
+        let etag =
+            etag_from_headers(headers).ok_or_else(|| AttemptFailure::connection_broken(true))?;
         Ok((
             Stored {
                 etag,
@@ -307,7 +308,7 @@ impl HttpClient {
         bucket: &str,
         key: &str,
         precondition: &Precondition,
-    ) -> Result<Deleted, Failure> {
+    ) -> Result<Deleted, AttemptFailure> {
         let mut request = http_object_request(Method::DELETE, bucket, key)?;
         request.headers.extend(precondition_header(precondition));
         let response = self.send(request, true).await?;
@@ -321,7 +322,7 @@ impl HttpClient {
         })
     }
 
-    pub(super) async fn create_bucket(&self, bucket: &str) -> Result<(), Failure> {
+    pub(super) async fn create_bucket(&self, bucket: &str) -> Result<(), AttemptFailure> {
         let request = UnsignedRequest::new(
             Method::PUT,
             bucket_path(bucket).map_err(invalid_name_error)?,
@@ -329,7 +330,7 @@ impl HttpClient {
         self.send(request, true).await.map(drop)
     }
 
-    pub(super) async fn delete_bucket(&self, bucket: &str) -> Result<(), Failure> {
+    pub(super) async fn delete_bucket(&self, bucket: &str) -> Result<(), AttemptFailure> {
         let request = UnsignedRequest::new(
             Method::DELETE,
             bucket_path(bucket).map_err(invalid_name_error)?,
@@ -337,10 +338,10 @@ impl HttpClient {
         self.send(request, true).await.map(drop)
     }
 
-    pub(super) async fn list_buckets(&self) -> Result<Vec<Bucket>, Failure> {
+    pub(super) async fn list_buckets(&self) -> Result<Vec<Bucket>, AttemptFailure> {
         let request = UnsignedRequest::new(Method::GET, "/".to_owned());
-        let text = read_response_text(self.send(request, false).await?, false).await?;
-        xml::parse_buckets(&text).ok_or_else(unexpected_response)
+        let response_xml = read_response_text(self.send(request, false).await?, false).await?;
+        xml::parse_buckets(&response_xml).ok_or_else(unexpected_response)
     }
 
     /// Returns one page of versions, and the continuation token. The token is S3's
@@ -349,7 +350,7 @@ impl HttpClient {
         &self,
         bucket: &str,
         options: &ListOptions,
-    ) -> Result<(Vec<VersionEntry>, Option<String>), Failure> {
+    ) -> Result<(Vec<VersionEntry>, Option<String>), AttemptFailure> {
         let mut request = UnsignedRequest::new(
             Method::GET,
             bucket_path(bucket).map_err(invalid_name_error)?,
@@ -379,8 +380,8 @@ impl HttpClient {
                 }
             }
         }
-        let text = read_response_text(self.send(request, false).await?, false).await?;
-        xml::parse_versions(&text).ok_or_else(unexpected_response)
+        let response_xml = read_response_text(self.send(request, false).await?, false).await?;
+        xml::parse_versions(&response_xml).ok_or_else(unexpected_response)
     }
 
     pub(super) async fn list(
@@ -388,7 +389,7 @@ impl HttpClient {
         bucket: &str,
         options: &ListOptions,
         on_page: &mut (dyn FnMut(Vec<Entry>) + Send),
-    ) -> Result<(Option<String>, Served), Failure> {
+    ) -> Result<(Option<String>, Served), AttemptFailure> {
         let path = bucket_path(bucket).map_err(invalid_name_error)?;
         let (mut cursor, mut remaining_entry_count) = (options.from.clone(), options.most);
         loop {
@@ -410,8 +411,8 @@ impl HttpClient {
                 From::After(key) => request.query.push(("start-after", key.clone())),
                 From::Token(token) => request.query.push(("continuation-token", token.clone())),
             }
-            let text = read_response_text(self.send(request, false).await?, false).await?;
-            let page = parse_object_page(&text).map_err(|_| unexpected_response())?;
+            let response_xml = read_response_text(self.send(request, false).await?, false).await?;
+            let page = parse_object_page(&response_xml).map_err(|_| unexpected_response())?;
             let mut entries: Vec<Entry> = Vec::new();
             for object in page.objects {
                 entries.push(Entry::Object {
@@ -447,7 +448,7 @@ impl HttpClient {
         key: &str,
         headers: &Headers,
         checksum_kind_and_type: Option<(ChecksumKind, bool)>,
-    ) -> Result<String, Failure> {
+    ) -> Result<String, AttemptFailure> {
         let mut request = http_object_request(Method::POST, bucket, key)?;
         request.query.push(("uploads", String::new()));
         request.headers = validate_stored_headers(headers)?;
@@ -461,8 +462,8 @@ impl HttpClient {
                 checksum_type_name(is_full_object).to_owned(),
             ));
         }
-        let text = read_response_text(self.send(request, true).await?, true).await?;
-        parse_upload_id(&text).map_err(|_| unexpected_response())
+        let response_xml = read_response_text(self.send(request, true).await?, true).await?;
+        parse_upload_id(&response_xml).map_err(|_| unexpected_response())
     }
 
     pub(super) async fn complete_upload(
@@ -472,7 +473,7 @@ impl HttpClient {
         upload_id: &str,
         parts: &[NamedPart],
         options: &CompleteOptions,
-    ) -> Result<(Completed, Option<String>), Failure> {
+    ) -> Result<(Completed, Option<String>), AttemptFailure> {
         let mut request = http_object_request(Method::POST, bucket, key)?;
         request.query.push(("uploadId", upload_id.to_owned()));
         let mut headers: HeaderList = precondition_header(&options.precondition)
@@ -501,23 +502,23 @@ impl HttpClient {
         request.body = Body::from(Bytes::from(body));
         let response = self.send(request, true).await?;
         let completed_version_id = version_id_from_headers(response.headers());
-        let text = read_response_text(response, true).await?;
+        let response_xml = read_response_text(response, true).await?;
         // CompleteMultipartUpload can fail with status 200. If completion is slow, the server sends
         // the status early, and reports any error in the body.
-        if let Some(code) = element_text(&text, "Code") {
+        if let Some(code) = element_text(&response_xml, "Code") {
             return Err(rejection_from_code(
                 code,
-                element_text(&text, "Message").unwrap_or_default(),
+                element_text(&response_xml, "Message").unwrap_or_default(),
             )
             .into());
         }
-        let etag = element_text(&text, "ETag")
+        let etag = element_text(&response_xml, "ETag")
             .as_deref()
             .and_then(parse_etag)
-            .ok_or_else(|| Failure::connection_broken(true))?;
+            .ok_or_else(|| AttemptFailure::connection_broken(true))?;
         let find_checksum = |kind: ChecksumKind| {
             let checksum_text = element_text(
-                &text,
+                &response_xml,
                 &format!("Checksum{}", checksum_algorithm_name(kind).to_uppercase()),
             )?;
             parse_checksum(kind, &checksum_text)
@@ -535,7 +536,7 @@ impl HttpClient {
         bucket: &str,
         key: &str,
         upload_id: &str,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), AttemptFailure> {
         let mut request = http_object_request(Method::DELETE, bucket, key)?;
         request.query.push(("uploadId", upload_id.to_owned()));
         self.send(request, true).await.map(drop)
@@ -559,7 +560,7 @@ fn key_or_prefix(entry: &Entry) -> &str {
 async fn read_response_text(
     response: Response<Incoming>,
     is_mutation: bool,
-) -> Result<String, Failure> {
+) -> Result<String, AttemptFailure> {
     let bytes = read_body(response.into_body())
         .await
         .map_err(|error| classify_http_error(error, is_mutation))?;

@@ -16,7 +16,7 @@ pub(super) use call::Call;
 
 use super::config::ClientConfig;
 use super::digest::DigestKind;
-use super::error::{Error, Failure};
+use super::error::{AttemptFailure, Error};
 use super::node_links::NodeLinks;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use rand::RngExt as _;
@@ -105,7 +105,7 @@ impl RequestGrants {
 pub(super) struct LoadedCopyGuard {
     pub(super) is_withdrawn: Arc<AtomicBool>,
     /// Dropping this sender wakes the task that unmaps the copy.
-    pub(super) _unmap_signal: oneshot::Sender<()>,
+    pub(super) _unmap_tx: oneshot::Sender<()>,
 }
 
 impl Drop for LoadedCopyGuard {
@@ -116,11 +116,11 @@ impl Drop for LoadedCopyGuard {
 
 /// A request that failed before it was sent, with its grants.
 pub(super) struct UnsentRequest {
-    pub(super) failure: Failure,
+    pub(super) failure: AttemptFailure,
     pub(super) grants: RequestGrants,
 }
 
-impl From<UnsentRequest> for Failure {
+impl From<UnsentRequest> for AttemptFailure {
     fn from(unsent_request: UnsentRequest) -> Self {
         unsent_request.failure
     }
@@ -211,11 +211,11 @@ impl Link {
         endpoint: &Endpoint,
         config: &ClientConfig,
     ) -> Result<Arc<Self>, Error> {
-        let login_future = timeout(
+        let login_with_timeout = timeout(
             config.connect_deadline.scaled(),
             Self::log_in(domain, endpoint, config),
         );
-        login_future
+        login_with_timeout
             .await
             .unwrap_or(Err(ConnectError::Timeout.into()))
     }
@@ -273,7 +273,7 @@ impl Link {
                     "it failed to prove that it knows this user's secret key",
                 ));
             }
-            Ok(LoginResponse::Rejected(error)) => return Err(Error::Refused(error)),
+            Ok(LoginResponse::Rejected(rejection)) => return Err(Error::Refused(rejection)),
             Err(_) => return Err(Error::Untrusted("its login response is malformed")),
         }
         let session_keys = secrets.session_keys();
@@ -289,7 +289,7 @@ impl Link {
         }
         let welcome = match message {
             ToClient::Welcome(welcome) => welcome,
-            ToClient::Closing(error) => return Err(Error::Refused(error)),
+            ToClient::Closing(rejection) => return Err(Error::Refused(rejection)),
             _ => return Err(Error::Untrusted("it did not send a welcome message")),
         };
         let customer_key = encryption::customer_key_to_send(&connection, config)?;
@@ -298,7 +298,7 @@ impl Link {
         } else {
             DigestKind::Blake3
         };
-        Ok(Self::start(
+        Ok(Self::start_after_login(
             connection,
             (FrameSigner::new(session_keys.to_gateway), frame_verifier),
             welcome,
@@ -308,7 +308,7 @@ impl Link {
         ))
     }
 
-    fn start(
+    fn start_after_login(
         connection: Connection,
         (frame_signer, frame_verifier): (FrameSigner, FrameVerifier),
         welcome: Welcome,
@@ -362,7 +362,7 @@ impl Link {
             Ok(permit) if !state.is_dead => permit,
             _ => {
                 return Err(UnsentRequest {
-                    failure: Failure::connection_broken(false),
+                    failure: AttemptFailure::connection_broken(false),
                     grants,
                 });
             }
@@ -433,10 +433,10 @@ impl Link {
         &self,
         mut staging_buffer: Buffer,
         mut slot_guard: SlotGuard<'_>,
-        message: &[u8],
+        message_bytes: &[u8],
         object_data: &[u8],
     ) -> Result<(), OperationError> {
-        let body_offset = slot_body_offset(message.len());
+        let body_offset = slot_body_offset(message_bytes.len());
         let (staging_len, slot) = (staging_buffer.len(), slot_guard.slot);
         let remote_region = u32::try_from(staging_len)
             .ok()
@@ -452,15 +452,18 @@ impl Link {
                 destination.copy_from_slice(source);
             }
         };
-        copy_to_staging(HEADER_BYTES..HEADER_BYTES + message.len(), message);
         copy_to_staging(
-            HEADER_BYTES + message.len()..body_offset,
-            &[0; 64][..body_offset - HEADER_BYTES - message.len()],
+            HEADER_BYTES..HEADER_BYTES + message_bytes.len(),
+            message_bytes,
+        );
+        copy_to_staging(
+            HEADER_BYTES + message_bytes.len()..body_offset,
+            &[0; 64][..body_offset - HEADER_BYTES - message_bytes.len()],
         );
         copy_to_staging(body_offset..staging_len, object_data);
         let mut frame_signer = self.frame_signer.lock().await;
         let header = frame_signer
-            .header(message)
+            .header(message_bytes)
             .map_err(|_| OperationError::MessageTooLong)?;
         if let Some(destination) = staging_buffer.get_mut(..HEADER_BYTES) {
             destination.copy_from_slice(&header);
@@ -519,13 +522,16 @@ pub(super) fn verify_and_decode_frame(
     }
 }
 
-fn build_signed_frame(frame_signer: &FrameSigner, message: &[u8]) -> Result<Bytes, OperationError> {
+fn build_signed_frame(
+    frame_signer: &FrameSigner,
+    message_bytes: &[u8],
+) -> Result<Bytes, OperationError> {
     let header = frame_signer
-        .header(message)
+        .header(message_bytes)
         .map_err(|_| OperationError::MessageTooLong)?;
-    let mut frame = BytesMut::with_capacity(HEADER_BYTES + message.len());
+    let mut frame = BytesMut::with_capacity(HEADER_BYTES + message_bytes.len());
     frame.put_slice(&header);
-    frame.put_slice(message);
+    frame.put_slice(message_bytes);
     Ok(frame.freeze())
 }
 

@@ -1,7 +1,7 @@
 //! Object listings, whose entries the gateway streams in a series of messages.
 
 use super::config::ListOptions;
-use super::error::{Error, Failure, unexpected_response};
+use super::error::{AttemptFailure, Error, unexpected_response};
 use super::link::{Link, RequestEvent, RequestGrants};
 use super::objects::object_request;
 use super::results::{Listed, Served};
@@ -46,14 +46,14 @@ impl Client {
         let mut retry_state = RetryState::new(self, RetrySafety::ReadOnly);
         let mut has_delivered_entries = false;
         loop {
-            let on_entries = &mut |entries| {
+            let forward_entries = &mut |entries| {
                 has_delivered_entries = true;
                 on_entries(entries);
             };
             let result = match self.choose_route().await {
-                Ok(Route::Http(http)) => http.list(bucket, options, on_entries).await,
+                Ok(Route::Http(http)) => http.list(bucket, options, forward_entries).await,
                 Ok(Route::Rdma(link)) => {
-                    self.list_over_rdma(&link, bucket, options, on_entries)
+                    self.list_over_rdma(&link, bucket, options, forward_entries)
                         .await
                 }
                 Err(failure) => Err(failure),
@@ -72,7 +72,7 @@ impl Client {
         bucket: &str,
         options: &ListOptions,
         on_entries: &mut (dyn FnMut(Vec<Entry>) + Send),
-    ) -> Result<(Option<String>, Served), Failure> {
+    ) -> Result<(Option<String>, Served), AttemptFailure> {
         let on_event = &mut |event| match event {
             RequestEvent::ObjectEntries(entries) => {
                 let entry_count = entries.len();
@@ -96,7 +96,7 @@ impl Client {
         bucket: &str,
         options: &ListOptions,
         on_event: &mut (dyn FnMut(RequestEvent) -> Option<usize> + Send),
-    ) -> Result<(Option<String>, Served), Failure> {
+    ) -> Result<(Option<String>, Served), AttemptFailure> {
         let operation = Operation::List {
             prefix: options.prefix.clone(),
             delimiter: options.delimiter.clone(),
@@ -119,7 +119,7 @@ impl Client {
                         };
                         call.send_followup(&credit_message)
                             .await
-                            .map_err(|_| Failure::connection_broken(false))?;
+                            .map_err(|_| AttemptFailure::connection_broken(false))?;
                         unacknowledged_message_count = 0;
                     }
                 }
@@ -138,7 +138,7 @@ impl Client {
                         _ => Err(unexpected_response()),
                     };
                 }
-                RequestEvent::Broken(_) => return Err(Failure::connection_broken(false)),
+                RequestEvent::Broken(_) => return Err(AttemptFailure::connection_broken(false)),
                 _ => return Err(unexpected_response()),
             }
         }

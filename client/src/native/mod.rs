@@ -90,7 +90,7 @@ pub struct Client {
 struct ClientInner {
     config: ClientConfig,
     domain: Domain,
-    http: Option<HttpClient>,
+    http_client: Option<HttpClient>,
     shared_link: Mutex<SharedLink>,
     /// Bytes copied to or from caller memory.
     copied_bytes: AtomicU64,
@@ -143,12 +143,12 @@ impl Client {
         // If the RDMA device cannot register the pool, continue without `verbs`.
         let domain = Domain::open_with_fallback(domain_config, &[Provider::Verbs]);
         let domain = domain.map_err(|error| Error::Config(error.to_string()))?;
-        let http = config
+        let http_client = config
             .fallback_http
             .as_ref()
             .map(|url| HttpClient::new(url, &config))
             .transpose()?;
-        if config.endpoints.is_empty() && http.is_none() {
+        if config.endpoints.is_empty() && http_client.is_none() {
             return Err(Error::Config(
                 "no gateway is configured: specify at least one endpoint or an HTTP address"
                     .to_owned(),
@@ -159,7 +159,7 @@ impl Client {
         let inner = ClientInner {
             config,
             domain,
-            http,
+            http_client,
             shared_link,
             copied_bytes,
             cuda_devices,

@@ -21,7 +21,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// node's chunks. A read does not wait at all if the previous attempt failed.
 const CONNECT_WAIT_MAX: Duration = Duration::from_secs(1);
 /// Initial and maximum delay before another attempt to connect to a node.
-const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(64));
+const INITIAL_AND_MAX_BACKOFF: (Duration, Duration) =
+    (Duration::from_secs(1), Duration::from_secs(64));
 
 /// A connection to a node, and the id that the node assigned to that connection.
 #[derive(Clone)]
@@ -67,7 +68,7 @@ impl NodeState {
     fn running_attempt(&self) -> Option<&(Instant, watch::Receiver<()>)> {
         self.connect_attempt
             .as_ref()
-            .filter(|(_, done_receiver)| done_receiver.has_changed().is_ok())
+            .filter(|(_, done_rx)| done_rx.has_changed().is_ok())
     }
 }
 
@@ -110,12 +111,8 @@ impl NodeLinks {
             .into_iter()
             .filter_map(|node_id| self.start_connecting(node_id))
             .collect();
-        for (started_at, mut done_receiver) in connect_attempts {
-            let _ = timeout_at(
-                started_at + CONNECT_WAIT_MAX.scaled(),
-                done_receiver.changed(),
-            )
-            .await;
+        for (started_at, mut done_rx) in connect_attempts {
+            let _ = timeout_at(started_at + CONNECT_WAIT_MAX.scaled(), done_rx.changed()).await;
         }
     }
 
@@ -139,15 +136,15 @@ impl NodeLinks {
             return None;
         }
         if node.running_attempt().is_none() {
-            let (done_sender, done_receiver) = watch::channel(());
-            node.connect_attempt = Some((now, done_receiver));
+            let (done_tx, done_rx) = watch::channel(());
+            node.connect_attempt = Some((now, done_rx));
             let (node_links, endpoints) = (self.clone(), node.endpoints.clone());
             tokio::spawn(async move {
                 match node_links.connect_to_node(node_id, &endpoints).await {
                     Some(link) => node_links.record_link(node_id, link),
                     None => node_links.disconnect_and_back_off(node_id),
                 }
-                drop(done_sender);
+                drop(done_tx);
             });
         }
         node.connect_attempt
@@ -204,8 +201,8 @@ impl NodeLinks {
         };
         let delay = node
             .backoff_and_retry_time
-            .map_or(BACKOFF_RANGE.0, |(delay, _)| {
-                (2 * delay).min(BACKOFF_RANGE.1)
+            .map_or(INITIAL_AND_MAX_BACKOFF.0, |(delay, _)| {
+                (2 * delay).min(INITIAL_AND_MAX_BACKOFF.1)
             });
         let retry_at = Instant::now() + delay.scaled();
         (node.link, node.backoff_and_retry_time) = (None, Some((delay, retry_at)));

@@ -3,11 +3,11 @@
 use super::config::GetOptions;
 use super::digest::DigestKind;
 use super::direct::{self, ReadResponse};
-use super::error::{Error, Failure, unexpected_response};
+use super::error::{AttemptFailure, Error, unexpected_response};
 use super::link::{GRANT_BYTES_MAX, GRANT_TTL, Link, RequestGrants};
 use super::results::{Deleted, Got, Head, Served};
 use super::retry::{RetrySafety, RetryState};
-use super::versions::translate_unsupported_error;
+use super::versions::translate_unsupported_selector_error;
 use super::{Client, Route};
 use std::sync::Arc;
 use tenfour_rdma::{Buffer, GrantError};
@@ -65,15 +65,19 @@ impl Client {
             };
             reclaimed_buffer = returned_buffer;
             match result.and_then(|result| result.check_range(options)) {
-                Ok(result) => {
-                    self.record_transfer_if_copied(is_caller_memory, &result.served, result.bytes);
-                    return (reclaimed_buffer, Ok(result));
+                Ok(read_output) => {
+                    self.record_transfer_if_copied(
+                        is_caller_memory,
+                        &read_output.served,
+                        read_output.bytes,
+                    );
+                    return (reclaimed_buffer, Ok(read_output));
                 }
                 Err(failure) => {
                     if let Err(error) = retry_state.wait_for_retry(failure).await {
                         return (
                             reclaimed_buffer,
-                            Err(translate_unsupported_error(bucket, error)),
+                            Err(translate_unsupported_selector_error(bucket, error)),
                         );
                     }
                 }
@@ -88,7 +92,7 @@ impl Client {
         key: &str,
         destination: Buffer,
         options: &GetOptions,
-    ) -> (Option<Buffer>, Result<Got, Failure>) {
+    ) -> (Option<Buffer>, Result<Got, AttemptFailure>) {
         if destination.len() > GRANT_BYTES_MAX {
             return self
                 .get_in_chunks(link, (bucket, key), destination, options, GRANT_BYTES_MAX)
@@ -106,7 +110,7 @@ impl Client {
         (bucket, key): (&str, &str),
         (destination, buffer_range): (Buffer, std::ops::Range<usize>),
         options: &GetOptions,
-    ) -> (Option<Buffer>, Result<Got, Failure>) {
+    ) -> (Option<Buffer>, Result<Got, AttemptFailure>) {
         let range_len = buffer_range.len();
         let grant =
             match link
@@ -179,7 +183,7 @@ impl Client {
         };
         self.with_retries(&mut retry_state, attempt_once)
             .await
-            .map_err(|error| translate_unsupported_error(bucket, error))
+            .map_err(|error| translate_unsupported_selector_error(bucket, error))
     }
 
     pub(super) async fn head_over_rdma(
@@ -188,7 +192,7 @@ impl Client {
         bucket: &str,
         key: &str,
         options: &GetOptions,
-    ) -> Result<Head, Failure> {
+    ) -> Result<Head, AttemptFailure> {
         let operation = Operation::Head(options.into());
         let (response, transport_info) = self
             .send_simple_request(link, object_request(bucket, key, operation), false)
@@ -199,7 +203,7 @@ impl Client {
                 range,
                 served: transport_info,
             }),
-            Response::NotModified { .. } => Err(Failure::not_applied(Error::NotModified)),
+            Response::NotModified { .. } => Err(AttemptFailure::not_applied(Error::NotModified)),
             _ => Err(unexpected_response()),
         }
     }
@@ -252,11 +256,8 @@ impl Client {
                         .0
                     {
                         Response::Deleted => Ok(Deleted::default()),
-                        Response::VersionDeleted {
-                            version: version_id,
-                            is_marker,
-                        } => Ok(Deleted {
-                            version_id,
+                        Response::VersionDeleted { version, is_marker } => Ok(Deleted {
+                            version_id: version,
                             is_marker,
                         }),
                         _ => Err(unexpected_response()),
@@ -281,13 +282,13 @@ impl Client {
         link: &Arc<Link>,
         request: Request,
         is_mutation: bool,
-    ) -> Result<(Response, Served), Failure> {
+    ) -> Result<(Response, Served), AttemptFailure> {
         let mut call = link.register_call(RequestGrants::default()).await?;
         call.send(request).await?;
         let reply = call
             .wait_for_reply(self.config().answer_deadline)
             .await
-            .map_err(|_| Failure::connection_broken(is_mutation))?;
+            .map_err(|_| AttemptFailure::connection_broken(is_mutation))?;
         let transport_info = Served {
             carrier: link.transport_name().to_owned(),
             fabric: reply.node_transport,
@@ -302,14 +303,16 @@ pub(super) fn parse_read_response(
     response: Response,
     buffer_bytes: usize,
     transport_info: Served,
-) -> Result<(Got, [u8; 32]), Failure> {
-    let (object, range, digest) = match response {
+) -> Result<(Got, [u8; 32]), AttemptFailure> {
+    let (object, range, expected_digest) = match response {
         Response::Read {
             object,
             range,
             digest,
         } => (object, range, digest),
-        Response::NotModified { .. } => return Err(Failure::not_applied(Error::NotModified)),
+        Response::NotModified { .. } => {
+            return Err(AttemptFailure::not_applied(Error::NotModified));
+        }
         _ => return Err(unexpected_response()),
     };
     let range_len = range
@@ -326,7 +329,7 @@ pub(super) fn parse_read_response(
             bytes: bytes_read,
             served: transport_info,
         },
-        digest,
+        expected_digest,
     ))
 }
 
@@ -335,13 +338,16 @@ pub(super) async fn verify_gateway_read(
     buffer: &[u8],
     transport_info: Served,
     digest_kind: DigestKind,
-) -> Result<Got, Failure> {
-    let (result, expected_digest) = parse_read_response(response, buffer.len(), transport_info)?;
-    let data = buffer.get(..result.bytes).ok_or_else(unexpected_response)?;
+) -> Result<Got, AttemptFailure> {
+    let (read_output, expected_digest) =
+        parse_read_response(response, buffer.len(), transport_info)?;
+    let data = buffer
+        .get(..read_output.bytes)
+        .ok_or_else(unexpected_response)?;
     if digest_kind.digest(data).await == expected_digest {
-        Ok(result)
+        Ok(read_output)
     } else {
-        Err(Failure::not_applied(Error::Corrupt))
+        Err(AttemptFailure::not_applied(Error::Corrupt))
     }
 }
 
@@ -350,13 +356,15 @@ async fn verify_direct_or_gateway_read(
     link: &Link,
     read_response: ReadResponse,
     buffer: &[u8],
-) -> Result<Got, Failure> {
-    let (result, expected_digest) =
+) -> Result<Got, AttemptFailure> {
+    let (read_output, expected_digest) =
         parse_read_response(read_response.response, buffer.len(), read_response.served)?;
-    let data = buffer.get(..result.bytes).ok_or_else(unexpected_response)?;
+    let data = buffer
+        .get(..read_output.bytes)
+        .ok_or_else(unexpected_response)?;
     read_response
         .verifier
         .verify(link, data, expected_digest)
         .await?;
-    Ok(result)
+    Ok(read_output)
 }

@@ -5,7 +5,7 @@
 //! - pull: the gateway fetches it with RDMA READs.
 
 use super::config::{PutDestination, PutMode, PutOptions};
-use super::error::{Error, Failure, unexpected_response};
+use super::error::{AttemptFailure, Error, unexpected_response};
 use super::link::{Call, GRANT_BYTES_MAX, GRANT_TTL, Link, Reply, RequestEvent, RequestGrants};
 use super::objects::object_request;
 use super::results::{Served, Stored};
@@ -117,13 +117,13 @@ impl Client {
                 Err(failure) => Err(failure),
             };
             match result {
-                Ok(result) => {
+                Ok(stored_version) => {
                     self.record_transfer_if_copied(
                         body.is_externally_owned(),
-                        &result.0.served,
+                        &stored_version.0.served,
                         body.len(),
                     );
-                    return Ok(result);
+                    return Ok(stored_version);
                 }
                 Err(failure) => retry_state.wait_for_retry(failure).await?,
             }
@@ -205,7 +205,7 @@ struct PutAttempt<'a> {
 }
 
 impl PutAttempt<'_> {
-    async fn run(self) -> Result<StoredWithVersionId, Failure> {
+    async fn run(self) -> Result<StoredWithVersionId, AttemptFailure> {
         let put_mode = self.put_call.options.mode;
         if put_mode != PutMode::Pull
             && let Some(stored_version) = self.try_send_inline().await?
@@ -226,15 +226,15 @@ impl PutAttempt<'_> {
     /// Sends the request and body to a slot (a receive buffer on the gateway) in a single RDMA
     /// WRITE. Returns `None` if the object is too large for a slot, or if no slot or staging buffer
     /// is free.
-    async fn try_send_inline(&self) -> Result<Option<StoredWithVersionId>, Failure> {
+    async fn try_send_inline(&self) -> Result<Option<StoredWithVersionId>, AttemptFailure> {
         if self.body.len() >= REQUEST_SLOT_BYTES {
             return Ok(None);
         }
         let mut call = self.link.register_call(RequestGrants::default()).await?;
-        let message = call
+        let message_bytes = call
             .build_message(self.build_request(TransferMode::Inline))
             .to_bytes();
-        let required_slot_bytes = slot_body_offset(message.len()) + self.body.len();
+        let required_slot_bytes = slot_body_offset(message_bytes.len()) + self.body.len();
         if required_slot_bytes > REQUEST_SLOT_BYTES {
             return Ok(None);
         }
@@ -247,10 +247,10 @@ impl PutAttempt<'_> {
         else {
             return Ok(None);
         };
-        let Some(slot) = self.link.take_slot() else {
+        let Some(slot_guard) = self.link.take_slot() else {
             return Ok(None);
         };
-        call.send_in_slot(staging_buffer, slot, &message, self.body)
+        call.send_in_slot(staging_buffer, slot_guard, &message_bytes, self.body)
             .await?;
         if self.body.is_externally_owned() && self.link.uses_rdma_device() {
             self.client.inner.record_copy(self.body.len());
@@ -258,7 +258,7 @@ impl PutAttempt<'_> {
         self.await_put_response(&mut call).await.map(Some)
     }
 
-    async fn send_in_pull_mode(&self) -> Result<StoredWithVersionId, Failure> {
+    async fn send_in_pull_mode(&self) -> Result<StoredWithVersionId, AttemptFailure> {
         let mut grants = RequestGrants::default();
         let mut remote_ranges = Vec::new();
         for start in (0..self.body.len()).step_by(GRANT_BYTES_MAX) {
@@ -288,7 +288,7 @@ impl PutAttempt<'_> {
         self.await_put_response(&mut call).await
     }
 
-    async fn send_in_push_mode(&self) -> Result<StoredWithVersionId, Failure> {
+    async fn send_in_push_mode(&self) -> Result<StoredWithVersionId, AttemptFailure> {
         let mut call = self.link.register_call(RequestGrants::default()).await?;
         call.send(self.build_request(TransferMode::Push)).await?;
         let mut written_bytes = 0;
@@ -317,19 +317,24 @@ impl PutAttempt<'_> {
                         .write_chunk(sendable_chunk, remote_range, chunk_index)
                         .await;
                     write_result.map_err(|_| {
-                        Failure::connection_broken(written_bytes == self.body.len())
+                        AttemptFailure::connection_broken(written_bytes == self.body.len())
                     })?;
                 }
                 RequestEvent::Reply(reply) => return parse_put_response(&self.link, *reply),
                 RequestEvent::Broken(_) => {
-                    return Err(Failure::connection_broken(written_bytes == self.body.len()));
+                    return Err(AttemptFailure::connection_broken(
+                        written_bytes == self.body.len(),
+                    ));
                 }
                 _ => return Err(unexpected_response()),
             }
         }
     }
 
-    async fn await_put_response(&self, call: &mut Call) -> Result<StoredWithVersionId, Failure> {
+    async fn await_put_response(
+        &self,
+        call: &mut Call,
+    ) -> Result<StoredWithVersionId, AttemptFailure> {
         await_put_response(self.client, &self.link, call, self.body.len()).await
     }
 }
@@ -342,12 +347,15 @@ pub(super) async fn await_put_response(
     link: &Link,
     call: &mut Call,
     body_len: usize,
-) -> Result<StoredWithVersionId, Failure> {
+) -> Result<StoredWithVersionId, AttemptFailure> {
     let reply = call.wait_for_reply(client.response_timeout(body_len)).await;
-    parse_put_response(link, reply.map_err(|_| Failure::connection_broken(true))?)
+    parse_put_response(
+        link,
+        reply.map_err(|_| AttemptFailure::connection_broken(true))?,
+    )
 }
 
-fn parse_put_response(link: &Link, reply: Reply) -> Result<StoredWithVersionId, Failure> {
+fn parse_put_response(link: &Link, reply: Reply) -> Result<StoredWithVersionId, AttemptFailure> {
     let transport_info = Served {
         carrier: link.transport_name().to_owned(),
         fabric: reply.node_transport,

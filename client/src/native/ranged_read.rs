@@ -2,7 +2,7 @@
 //! they all read the same version. If the object changes, the whole read is retried.
 
 use super::config::GetOptions;
-use super::error::{Error, Failure, buffer_too_small_failure, unexpected_response};
+use super::error::{AttemptFailure, Error, buffer_too_small_failure, unexpected_response};
 use super::link::Link;
 use super::results::{Got, Head};
 use super::{Buffer, Client};
@@ -26,7 +26,7 @@ impl SplitRead {
         (bucket, key): (&str, &str),
         options: &GetOptions,
         buffer_bytes: usize,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, AttemptFailure> {
         Self::from_head(
             client.head_over_rdma(link, bucket, key, options).await?,
             buffer_bytes,
@@ -35,11 +35,14 @@ impl SplitRead {
 
     /// Plans the read of the version and range that `head_response` describes. Fails if the range does not
     /// fit in `buffer_bytes` bytes.
-    pub(super) fn from_head(head_response: Head, buffer_bytes: usize) -> Result<Self, Failure> {
+    pub(super) fn from_head(
+        head_response: Head,
+        buffer_bytes: usize,
+    ) -> Result<Self, AttemptFailure> {
         let range_len = head_response.range.1.saturating_sub(head_response.range.0);
         let total_bytes = usize::try_from(range_len)
             .ok()
-            .filter(|bytes| *bytes <= buffer_bytes);
+            .filter(|len| *len <= buffer_bytes);
         Ok(Self {
             head_response,
             total_bytes: total_bytes
@@ -85,17 +88,19 @@ impl SplitRead {
     pub(super) fn check_chunk(
         &self,
         chunk_range: &ops::Range<usize>,
-        result: Result<Got, Failure>,
-    ) -> Result<(), Failure> {
+        result: Result<Got, AttemptFailure>,
+    ) -> Result<(), AttemptFailure> {
         match result {
-            Ok(result) if result.range == self.range_in_object(chunk_range) => Ok(()),
+            Ok(read_output) if read_output.range == self.range_in_object(chunk_range) => Ok(()),
             Ok(_) => Err(unexpected_response()),
             // The object was replaced during the read. Report a retryable failure, so that the
             // whole read restarts.
-            Err(Failure {
+            Err(AttemptFailure {
                 error: Error::Refused(error),
                 ..
-            }) if error.code == "PreconditionFailed" => Err(Failure::connection_broken(false)),
+            }) if error.code == "PreconditionFailed" => {
+                Err(AttemptFailure::connection_broken(false))
+            }
             Err(failure) => Err(failure),
         }
     }
@@ -126,7 +131,7 @@ impl Client {
         destination: Buffer,
         options: &GetOptions,
         max_chunk_bytes: usize,
-    ) -> (Option<Buffer>, Result<Got, Failure>) {
+    ) -> (Option<Buffer>, Result<Got, AttemptFailure>) {
         let split_read = match SplitRead::start_with_head(
             self,
             link,

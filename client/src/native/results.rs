@@ -1,7 +1,7 @@
 //! Result types of the client's calls.
 
 use super::config::GetOptions;
-use super::error::{Failure, unexpected_response};
+use super::error::{AttemptFailure, unexpected_response};
 use tenfour_types::native::{Entry, ObjectInfo, Range, VersionEntry};
 use tenfour_types::{Checksum, ETag};
 
@@ -105,7 +105,7 @@ pub struct Listed {
 
 impl Got {
     /// Fails unless the returned range is the one that was requested.
-    pub(super) fn check_range(self, options: &GetOptions) -> Result<Self, Failure> {
+    pub(super) fn check_range(self, options: &GetOptions) -> Result<Self, AttemptFailure> {
         let object_size = self.object.size;
         let whole_object = (0, object_size);
         let requested_range = match options.range {

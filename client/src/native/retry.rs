@@ -46,7 +46,7 @@
 //! The backoff doubles up to one second. It has jitter, so that clients that lost the same gateway
 //! do not all reconnect at once.
 
-use super::error::{Error, Failure};
+use super::error::{AttemptFailure, Error};
 use super::{Client, ClientConfig, Route};
 use std::time::Duration;
 use tenfour_types::Scaled as _;
@@ -105,7 +105,7 @@ impl RetryState {
 
     /// Backs off before the next attempt, or returns the final error if the call must not be
     /// retried.
-    pub(super) async fn wait_for_retry(&mut self, failure: Failure) -> Result<(), Error> {
+    pub(super) async fn wait_for_retry(&mut self, failure: AttemptFailure) -> Result<(), Error> {
         let is_within_retry_timeout = self
             .first_failure_time
             .is_some_and(|first_failure_time| first_failure_time.elapsed() < self.retry_timeout);
@@ -146,7 +146,7 @@ impl Client {
     /// `attempt_once` is a closure that returns a future, not an `AsyncFnMut`. With an async
     /// closure that borrows its environment, the compiler could not prove that the call's future is
     /// `Send`. Callers could then not spawn the call.
-    pub(super) async fn with_retries<'a, T, C: Future<Output = Result<T, Failure>>>(
+    pub(super) async fn with_retries<'a, T, C: Future<Output = Result<T, AttemptFailure>>>(
         &'a self,
         retry_state: &mut RetryState,
         mut attempt_once: impl FnMut(Route<'a>) -> C,

@@ -5,7 +5,7 @@
 //! connection is replaced, its calls in flight run to completion on it.
 
 use super::config::ClientConfig;
-use super::error::{Error, Failure};
+use super::error::{AttemptFailure, Error};
 use super::http::HttpClient;
 use super::link::{Link, LinkCore};
 use super::{Client, ClientInner};
@@ -62,15 +62,15 @@ pub(super) struct SharedLink {
 #[derive(Clone)]
 struct PendingConnect {
     started_at: Instant,
-    result_receiver: watch::Receiver<Result<Arc<Link>, Error>>,
+    result_rx: watch::Receiver<Result<Arc<Link>, Error>>,
 }
 
 impl PendingConnect {
     async fn wait(mut self) -> Result<Arc<Link>, Error> {
         // `changed` fails if the connecting task was dropped with its runtime. The result is then
         // the channel's initial value, `Error::Broken`.
-        let _ = self.result_receiver.changed().await;
-        self.result_receiver.borrow().clone()
+        let _ = self.result_rx.changed().await;
+        self.result_rx.borrow().clone()
     }
 }
 
@@ -148,10 +148,10 @@ impl ClientInner {
     /// Spawns a task that connects to a gateway. The task keeps running if the calls stop waiting
     /// for it, and is abandoned only when the client is dropped.
     fn connect(self: &Arc<Self>, shared_link: &mut SharedLink) -> PendingConnect {
-        let (result_sender, result) = watch::channel(Err(Error::Broken));
+        let (result_tx, result) = watch::channel(Err(Error::Broken));
         let pending_connect = PendingConnect {
             started_at: Instant::now(),
-            result_receiver: result,
+            result_rx: result,
         };
         shared_link.pending_connect = Some(pending_connect.clone());
         let endpoints = shared_link.endpoints_to_try(&self.config.endpoints);
@@ -163,13 +163,13 @@ impl ClientInner {
         tokio::spawn(async move {
             let result = tokio::select! {
                 result = connect_to_first_available(&domain, &config, endpoints) => result,
-                () = result_sender.closed() => return,
+                () = result_tx.closed() => return,
             };
             if let Some(inner) = weak_inner.upgrade() {
                 inner.lock_shared_link().record_connect_result(&result);
             }
             // Sending fails if no caller is waiting any more, which is harmless.
-            let _ = result_sender.send(result.map(|(link, _)| link));
+            let _ = result_tx.send(result.map(|(link, _)| link));
         });
         pending_connect
     }
@@ -186,8 +186,8 @@ impl Client {
                 std::mem::take(&mut shared_link.all_link_cores),
             )
         };
-        let open_connections = link_cores.iter().filter_map(Weak::upgrade);
-        let close_tasks: JoinSet<()> = open_connections
+        let open_link_cores = link_cores.iter().filter_map(Weak::upgrade);
+        let close_tasks: JoinSet<()> = open_link_cores
             .map(|core| async move { core.connection.close().await })
             .collect();
         close_tasks.join_all().await;
@@ -202,8 +202,8 @@ impl Client {
         let Ok(shared_link) = self.inner.shared_link.try_lock() else {
             return Vec::new();
         };
-        let open_connections = shared_link.all_link_cores.iter().filter_map(Weak::upgrade);
-        open_connections
+        let open_link_cores = shared_link.all_link_cores.iter().filter_map(Weak::upgrade);
+        open_link_cores
             .flat_map(|core| {
                 let mut liveness_fds = vec![core.connection.liveness_fd().as_raw_fd()];
                 liveness_fds.extend(
@@ -219,14 +219,14 @@ impl Client {
     /// Whether any server has responded yet, over RDMA or HTTP.
     pub(super) fn has_reached_server(&self) -> bool {
         self.inner
-            .http
+            .http_client
             .as_ref()
             .is_some_and(HttpClient::server_has_responded)
             || self.inner.lock_shared_link().has_connected
     }
 
     /// Chooses the transport for a call, connecting if necessary.
-    pub(crate) async fn choose_route(&self) -> Result<Route<'_>, Failure> {
+    pub(crate) async fn choose_route(&self) -> Result<Route<'_>, AttemptFailure> {
         self.choose_route_with_timeout(FALLBACK_TIMEOUT.scaled())
             .await
     }
@@ -236,8 +236,12 @@ impl Client {
     pub(super) async fn choose_route_with_timeout(
         &self,
         max_wait: Duration,
-    ) -> Result<Route<'_>, Failure> {
-        let ClientInner { config, http, .. } = &*self.inner;
+    ) -> Result<Route<'_>, AttemptFailure> {
+        let ClientInner {
+            config,
+            http_client,
+            ..
+        } = &*self.inner;
         let (connect_attempt, fallback_route, max_wait) = {
             let mut shared_link = self.inner.lock_shared_link();
             drop(shared_link.current_link.take_if(|link| !link.is_usable()));
@@ -248,7 +252,7 @@ impl Client {
             let fallback_route = match shared_link.current_link.clone() {
                 Some(link) if !is_due_for_replacement => return Ok(Route::Rdma(link)),
                 Some(link) => Some(Route::Rdma(link)),
-                None => http.as_ref().map(Route::Http),
+                None => http_client.as_ref().map(Route::Http),
             };
             let is_reconnect_throttled = shared_link
                 .last_connect_failure_time
@@ -258,7 +262,7 @@ impl Client {
             let pending_connect = shared_link
                 .pending_connect
                 .clone()
-                .filter(|attempt| attempt.result_receiver.has_changed().is_ok());
+                .filter(|attempt| attempt.result_rx.has_changed().is_ok());
             match (pending_connect, fallback_route) {
                 (None, Some(fallback_route))
                     if is_reconnect_throttled || config.endpoints.is_empty() =>
@@ -285,11 +289,13 @@ impl Client {
                 .wait()
                 .await
                 .map(Route::Rdma)
-                .map_err(Failure::not_applied);
+                .map_err(AttemptFailure::not_applied);
         };
         match timeout(remaining_wait, connect_attempt.wait()).await {
             Ok(Ok(link)) => Ok(Route::Rdma(link)),
-            Ok(Err(error)) if is_fatal_connect_error(&error) => Err(Failure::not_applied(error)),
+            Ok(Err(error)) if is_fatal_connect_error(&error) => {
+                Err(AttemptFailure::not_applied(error))
+            }
             Ok(Err(_)) | Err(_) => Ok(fallback_route),
         }
     }

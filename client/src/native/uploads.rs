@@ -1,7 +1,7 @@
 //! Multipart upload calls, over RDMA or HTTP.
 
 use super::config::{CompleteOptions, PutDestination, PutOptions};
-use super::error::{Error, Failure, unexpected_response};
+use super::error::{AttemptFailure, Error, unexpected_response};
 use super::link::RequestGrants;
 use super::objects::object_request;
 use super::put::PutCall;
@@ -118,10 +118,10 @@ impl Client {
                         };
                         call.send_followup(&message)
                             .await
-                            .map_err(|_| Failure::connection_broken(false))?;
+                            .map_err(|_| AttemptFailure::connection_broken(false))?;
                     }
                     let reply = call.wait_for_reply(self.config().answer_deadline).await;
-                    let reply = reply.map_err(|_| Failure::connection_broken(true))?;
+                    let reply = reply.map_err(|_| AttemptFailure::connection_broken(true))?;
                     let transport_info = Served {
                         carrier: link.transport_name().to_owned(),
                         fabric: reply.node_transport,

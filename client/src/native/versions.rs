@@ -27,7 +27,10 @@ pub(super) fn is_selector_unsupported_error(bucket_with_selector: &str, error: &
 }
 
 /// Translates an old gateway's rejection of a version selector into `NotImplemented`.
-pub(super) fn translate_unsupported_error(bucket_with_selector: &str, error: Error) -> Error {
+pub(super) fn translate_unsupported_selector_error(
+    bucket_with_selector: &str,
+    error: Error,
+) -> Error {
     if !is_selector_unsupported_error(bucket_with_selector, &error) {
         return error;
     }
@@ -151,9 +154,9 @@ impl Client {
                 self.delete_object_or_version(bucket, key, precondition, false)
                     .await
             }
-            result => {
-                result.map_err(|error| translate_unsupported_error(&bucket_with_selector, error))
-            }
+            result => result.map_err(|error| {
+                translate_unsupported_selector_error(&bucket_with_selector, error)
+            }),
         }
     }
 
@@ -198,7 +201,7 @@ impl Client {
             }
         };
         let result = self.with_retries(&mut retry_state, attempt_once).await;
-        result.map_err(|error| translate_unsupported_error(bucket_with_selector, error))
+        result.map_err(|error| translate_unsupported_selector_error(bucket_with_selector, error))
     }
 }
 
@@ -217,9 +220,12 @@ mod tests {
             })
         };
         let translated_code = |bucket_with_selector: &str, error_code: &str| {
-            translate_unsupported_error(bucket_with_selector, rejection_with_code(error_code))
-                .code()
-                .map(str::to_owned)
+            translate_unsupported_selector_error(
+                bucket_with_selector,
+                rejection_with_code(error_code),
+            )
+            .code()
+            .map(str::to_owned)
         };
         for (bucket_with_selector, error_code, expected_code) in [
             (

@@ -4,7 +4,7 @@
 
 use super::{
     HeaderMapLookup, TokenCallError, TokenClient, TokenRead, TokenStored, empty_range_error,
-    parse_bytes_transferred, queue_pair_address, queue_pair_token, unquoted_header,
+    parse_bytes_transferred, parse_unquoted_header, queue_pair_address, queue_pair_token,
 };
 use crate::signed::object_path;
 use http::{HeaderMap, Method};
@@ -125,7 +125,7 @@ impl TokenConnection<'_> {
             });
         }
         Ok(TokenStored {
-            etag: unquoted_header(&response_headers, "etag")?,
+            etag: parse_unquoted_header(&response_headers, "etag")?,
             headers: response_headers,
         })
     }

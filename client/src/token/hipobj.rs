@@ -11,7 +11,7 @@
 
 use super::{
     HeaderMapLookup, TokenCallError, TokenClient, TokenRead, TokenStored, empty_range_error,
-    parse_bytes_transferred, queue_pair_address, queue_pair_token, unquoted_header,
+    parse_bytes_transferred, parse_unquoted_header, queue_pair_address, queue_pair_token,
 };
 use crate::signed::object_path;
 use http::HeaderMap;
@@ -77,11 +77,11 @@ impl TokenClient {
             posted_write.wait().await
         };
         let ready_headers = ready_request.to_headers();
-        let (response, write_result) = tokio::join!(
+        let (ready_result, write_result) = tokio::join!(
             self.send_control_request(READY_PATH, &ready_headers),
             write_future
         );
-        let response_headers = response?;
+        let response_headers = ready_result?;
         write_result?;
         let transferred_bytes = parse_bytes_transferred(&response_headers)?;
         if transferred_bytes != body_len {
@@ -91,7 +91,7 @@ impl TokenClient {
             });
         }
         Ok(TokenStored {
-            etag: unquoted_header(&response_headers, ETAG)?,
+            etag: parse_unquoted_header(&response_headers, ETAG)?,
             headers: response_headers,
         })
     }
@@ -205,12 +205,12 @@ impl TokenClient {
         cookie: u32,
     ) -> Result<ConnectResponse, TokenCallError> {
         let local_address = queue_pair.local_address();
-        let (local_queue_pair_token, psn) = (
+        let (local_token, psn) = (
             queue_pair_token(&local_address),
             Psn::new(local_address.psn),
         );
         let prepare_request = PrepareRequest {
-            queue_pair: local_queue_pair_token,
+            queue_pair: local_token,
             psn,
             cookie,
             op: direction,

@@ -297,7 +297,7 @@ fn parse_bytes_transferred(headers: &HeaderMap) -> Result<u64, TokenCallError> {
     byte_count.ok_or_else(|| TokenCallError::Malformed(format!("missing header {header_name}")))
 }
 
-fn unquoted_header(headers: &HeaderMap, header_name: &str) -> Result<String, TokenCallError> {
+fn parse_unquoted_header(headers: &HeaderMap, header_name: &str) -> Result<String, TokenCallError> {
     let value = HeaderMapLookup(headers)
         .header(header_name)
         .map(|value| value.trim_matches('"').to_owned());

@@ -52,7 +52,7 @@ impl AuditSection {
 
     /// Builds the audit configuration. Fails unless exactly one destination is set.
     pub fn to_audit_config(&self) -> Result<AuditConfig> {
-        let destination = match (&self.file, &self.syslog, &self.webhook) {
+        let audit_target = match (&self.file, &self.syslog, &self.webhook) {
             (Some(path), None, None) => {
                 let (path, rotate_bytes) = (path.clone(), self.rotate_size.0);
                 AuditTarget::File(LogFileConfig {
@@ -89,7 +89,7 @@ impl AuditSection {
             bail!("audit: `token_file` requires `webhook`");
         }
         Ok(AuditConfig {
-            target: destination,
+            target: audit_target,
             on_failure: self.parse_on_failure()?,
         })
     }

@@ -65,7 +65,7 @@ impl EventsSection {
             Self {
                 nats: Some(servers),
                 subject: Some(subject),
-                jetstream,
+                jetstream: uses_jetstream,
                 webhook: None,
                 token_file: None,
                 topic: None,
@@ -73,10 +73,10 @@ impl EventsSection {
             } if self.kafka.is_empty() => EventTarget::Nats {
                 address: servers,
                 subject,
-                jetstream,
+                uses_jetstream,
             },
             Self {
-                kafka: brokers,
+                kafka: bootstrap_brokers,
                 topic: Some(topic),
                 webhook: None,
                 token_file: None,
@@ -84,7 +84,10 @@ impl EventsSection {
                 subject: None,
                 jetstream: false,
                 ..
-            } if !brokers.is_empty() => EventTarget::Kafka { brokers, topic },
+            } if !bootstrap_brokers.is_empty() => EventTarget::Kafka {
+                bootstrap_brokers,
+                topic,
+            },
             _ => bail!(
                 "events: target {:?} must set either `webhook` (optionally `token_file`), or \
                  `nats` and `subject` (optionally `jetstream`), or `kafka` and `topic`",

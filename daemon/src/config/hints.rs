@@ -16,7 +16,7 @@ const SIMILARITY_MIN: f64 = 0.8;
 
 /// If `error` is a TOML error about an option in the file at `path`, adds the line number and a
 /// hint. Returns other errors unchanged.
-pub fn with_hints(error: anyhow::Error, path: &Path) -> anyhow::Error {
+pub fn add_hints_to_error(error: anyhow::Error, path: &Path) -> anyhow::Error {
     let Some(toml_error) = error.downcast_ref::<toml::de::Error>() else {
         return error;
     };

@@ -25,7 +25,7 @@ pub struct IdentityProviderSection {
 
 /// Converts the sections to identity provider configurations. Validates each section, including the
 /// CA and token files that it names.
-pub fn identity_provider_configs(
+pub fn build_identity_provider_configs(
     sections: &[IdentityProviderSection],
 ) -> Result<Vec<IdentityProviderConfig>> {
     let mut configs: Vec<IdentityProviderConfig> = Vec::new();
@@ -66,7 +66,7 @@ mod tests {
                 .iter()
                 .map(|text| toml::from_str(text).unwrap())
                 .collect();
-            identity_provider_configs(&sections).map_err(|error| error.to_string())
+            build_identity_provider_configs(&sections).map_err(|error| error.to_string())
         };
         assert_eq!(
             parse_and_validate(&["url = 'https://a'", "url = 'https://b'"])

@@ -119,7 +119,7 @@ impl KmsSection {
             keys: self.keys.clone(),
             default_key: self.default_key.clone(),
             ca_file: self.ca_file.clone(),
-            timeout: self.timeout.0,
+            attempt_timeout: self.timeout.0,
             cache_ttl: self.cache.0,
         })
     }
@@ -142,19 +142,19 @@ pub fn read_kms_file(config_path: &Path) -> Result<Vec<KmsSection>> {
     for path in sections.iter_mut().flat_map(KmsSection::paths_mut) {
         *path = std::path::absolute(&*path)?;
     }
-    service_configs(&sections)?;
+    build_service_configs(&sections)?;
     Ok(sections)
 }
 
 /// Builds the configuration of each key service. Rejects conflicts, such as two services that list
 /// the same key id.
-pub fn service_configs(sections: &[KmsSection]) -> Result<Vec<ServiceConfig>> {
-    let validated_configs: Vec<_> = sections
+pub fn build_service_configs(sections: &[KmsSection]) -> Result<Vec<ServiceConfig>> {
+    let configs: Vec<_> = sections
         .iter()
         .map(KmsSection::to_service_config)
         .collect::<Result<_>>()?;
-    KeyServices::new(&validated_configs)?;
-    Ok(validated_configs)
+    KeyServices::new(&configs)?;
+    Ok(configs)
 }
 
 #[cfg(test)]
@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     fn parse_service_configs(text: &str) -> Result<Vec<ServiceConfig>> {
-        service_configs(&toml::from_str::<KmsFile>(text)?.kms)
+        build_service_configs(&toml::from_str::<KmsFile>(text)?.kms)
     }
 
     #[test]
@@ -176,7 +176,10 @@ mod tests {
         ))
         .unwrap();
         assert_eq!(
-            (configs[0].timeout.as_secs(), configs[0].cache_ttl.as_secs()),
+            (
+                configs[0].attempt_timeout.as_secs(),
+                configs[0].cache_ttl.as_secs()
+            ),
             (5, 300)
         );
         assert!(

@@ -2,7 +2,7 @@
 //! systemd credential or the environment, in that order of precedence.
 
 use super::{
-    KmsSection, ProcessFile, SharedConfig, read_process_config, read_table, service_configs,
+    KmsSection, ProcessFile, SharedConfig, build_service_configs, read_process_config, read_table,
 };
 use crate::files::PathContext;
 use anyhow::{Context, Result};
@@ -27,7 +27,7 @@ pub fn load_master_keys(key_file: Option<&Path>) -> Result<MasterKeys> {
     if let Some(path) = key_file {
         return read_key_file(path);
     }
-    if let Some(path) = credential_path()? {
+    if let Some(path) = find_systemd_credential()? {
         return read_key_file(&path);
     }
     match env::var_os(MASTER_KEY_ENV_VAR).map(|text| Zeroizing::new(text.into_encoded_bytes())) {
@@ -60,7 +60,7 @@ pub fn read_gateway_key_settings(config_path: &Path) -> Result<GatewayKeySetting
         && let Ok(shared_config) = SharedConfig::from_table(table)
         && shared_config
             .this_host()
-            .and_then(|host| shared_config.process_config(host, GatewayKeySettings::ROLE))
+            .and_then(|host| shared_config.expand_process_config(host, GatewayKeySettings::ROLE))
             .is_err()
     {
         // This host has no gateway, but the environment may still supply master keys.
@@ -79,7 +79,7 @@ impl GatewayKeySettings {
     pub fn load_keys_config(&self) -> Result<KeysConfig> {
         Ok(KeysConfig {
             master_keys: self.load_master_keys()?,
-            services: service_configs(&self.kms)?,
+            services: build_service_configs(&self.kms)?,
             ..KeysConfig::default()
         })
     }
@@ -88,10 +88,10 @@ impl GatewayKeySettings {
 /// Returns whether `TENFOUR_MASTER_KEY` or the systemd credential supplies master keys. Child
 /// processes inherit both.
 pub fn has_master_keys_in_environment() -> Result<bool> {
-    Ok(env::var_os(MASTER_KEY_ENV_VAR).is_some() || credential_path()?.is_some())
+    Ok(env::var_os(MASTER_KEY_ENV_VAR).is_some() || find_systemd_credential()?.is_some())
 }
 
-fn credential_path() -> Result<Option<PathBuf>> {
+fn find_systemd_credential() -> Result<Option<PathBuf>> {
     let Some(dir) = env::var_os("CREDENTIALS_DIRECTORY") else {
         return Ok(None);
     };

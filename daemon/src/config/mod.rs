@@ -22,15 +22,15 @@ mod traces;
 
 pub use audit::AuditSection;
 pub use events::{EventsFile, EventsSection};
-pub use hints::with_hints;
-pub use identity_providers::{IdentityProviderSection, identity_provider_configs};
-pub use kms::{KmsSection, read_kms_file, service_configs};
+pub use hints::add_hints_to_error;
+pub use identity_providers::{IdentityProviderSection, build_identity_provider_configs};
+pub use kms::{KmsSection, build_service_configs, read_kms_file};
 pub use known_replicas::{load_known_replicas, save_known_replicas};
 pub use master_key::{
     GatewayKeySettings, has_master_keys_in_environment, load_master_keys, read_gateway_key_settings,
 };
 pub use memory::parse_cache_size;
-pub use plan::Plan;
+pub use plan::LocalClusterPlan;
 pub use process::{DiskSection, GatewayFile, LogOptions, MetaFile, NodeFile, parse_capacity};
 pub use proxies::ProxiesSection;
 pub use shared::{

@@ -8,7 +8,7 @@ use tenfour_report::units::ByteSize;
 /// The settings of a single-machine cluster that persist across restarts.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Plan {
+pub struct LocalClusterPlan {
     /// Version of the file format, currently 1.
     pub format: u32,
     /// The cluster's id, 32 hexadecimal digits.
@@ -27,7 +27,7 @@ pub struct Plan {
     pub node_capacity: ByteSize,
 }
 
-impl Plan {
+impl LocalClusterPlan {
     /// Returns the ids of the current nodes, in ascending order.
     pub fn node_ids(&self) -> Vec<u32> {
         (1..=self.nodes)

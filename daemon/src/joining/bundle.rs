@@ -92,7 +92,7 @@ fn build_bundle(
     if bundle_request.roles.is_empty() {
         bundle_request.roles.push("node".to_owned());
     }
-    tokens::validate(
+    tokens::validate_token(
         &join_request.config,
         join_request.token_id,
         &bundle_request.roles,
@@ -161,7 +161,7 @@ mod tests {
             SharedConfig::from_table(format!("{generated_text}\n{host_section}").parse().unwrap())
                 .unwrap();
         let new_replica_table = shared_config
-            .process_config(shared_config.find_host("new").unwrap(), "meta")
+            .expand_process_config(shared_config.find_host("new").unwrap(), "meta")
             .unwrap();
         let new_replica_config: MetaFile = new_replica_table.try_into().unwrap();
         assert_eq!(

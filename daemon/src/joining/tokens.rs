@@ -39,15 +39,15 @@ pub fn list_records(config: &Config) -> BTreeMap<u64, TokenRecord> {
         .collect()
 }
 
-/// Returns the document update that stores a token's record, or that deletes the record if `token`
+/// Returns the document update that stores a token's record, or that deletes the record if `token_record`
 /// is `None`.
 pub fn document_update(
     token_id: u64,
-    token: Option<&TokenRecord>,
+    token_record: Option<&TokenRecord>,
 ) -> Result<(String, Option<String>)> {
     Ok((
         format!("{TOKEN_PREFIX}{token_id:016x}"),
-        token.map(serde_json::to_string).transpose()?,
+        token_record.map(serde_json::to_string).transpose()?,
     ))
 }
 
@@ -71,23 +71,26 @@ pub enum InvalidTokenError {
 }
 
 /// Checks that the token `token_id` exists, has not expired, and permits all of `requested_roles`.
-pub fn validate(
+pub fn validate_token(
     config: &Config,
     token_id: u64,
     requested_roles: &[String],
     now_ms: u64,
 ) -> Result<(), InvalidTokenError> {
-    let Some(token) = list_records(config).remove(&token_id) else {
+    let Some(token_record) = list_records(config).remove(&token_id) else {
         return Err(InvalidTokenError::Unknown);
     };
-    if token.until_ms <= now_ms {
-        return Err(InvalidTokenError::Expired(token.until_ms));
+    if token_record.until_ms <= now_ms {
+        return Err(InvalidTokenError::Expired(token_record.until_ms));
     }
     match requested_roles
         .iter()
-        .find(|role| !token.roles.contains(role))
+        .find(|role| !token_record.roles.contains(role))
     {
-        Some(role) => Err(InvalidTokenError::RoleNotAllowed(role.clone(), token.roles)),
+        Some(role) => Err(InvalidTokenError::RoleNotAllowed(
+            role.clone(),
+            token_record.roles,
+        )),
         None => Ok(()),
     }
 }
@@ -100,13 +103,13 @@ mod tests {
 
     #[test]
     fn token_is_valid_until_expiry_and_only_for_its_roles() {
-        let token = TokenRecord {
+        let token_record = TokenRecord {
             created_ms: 0,
             until_ms: 1000,
             roles: vec!["node".to_owned()],
         };
         let mut identities = Identities::default();
-        let (name, text) = document_update(7, Some(&token)).unwrap();
+        let (name, text) = document_update(7, Some(&token_record)).unwrap();
         identities.documents.insert(name, text.unwrap());
         identities
             .documents
@@ -115,9 +118,9 @@ mod tests {
             identities: Arc::new(identities),
             ..Config::default()
         };
-        assert_eq!(list_records(&config), BTreeMap::from([(7, token)]));
+        assert_eq!(list_records(&config), BTreeMap::from([(7, token_record)]));
         let check_token =
-            |id, role: &str, now_ms| validate(&config, id, &[role.to_owned()], now_ms);
+            |id, role: &str, now_ms| validate_token(&config, id, &[role.to_owned()], now_ms);
         assert_eq!(check_token(7, "node", 999), Ok(()));
         for (id, role, now_ms, expected_message) in [
             (8, "node", 0, "revoked"),

@@ -44,15 +44,15 @@ pub fn find_free_addresses(
     let mut rng = rand::rng();
     // Keep the listeners open until all ports are chosen, so that none is chosen twice.
     let mut listeners = Vec::new();
-    for host in ips {
+    for ip in ips {
         let listener = (0..ATTEMPTS_MAX)
-            .map(|_| SocketAddr::new(*host, rng.random_range(PORT_RANGE)))
+            .map(|_| SocketAddr::new(*ip, rng.random_range(PORT_RANGE)))
             .filter(|address| !reserved_addresses.contains(address))
             .find_map(|address| TcpListener::bind(address).ok());
         let (range_start, range_end) = (PORT_RANGE.start, PORT_RANGE.end);
         listeners.push(listener.with_context(|| {
             format!(
-                "{host} is not an address of this machine, or has no free TCP port between \
+                "{ip} is not an address of this machine, or has no free TCP port between \
                  {range_start} and {range_end}"
             )
         })?);

@@ -9,7 +9,7 @@ use tenfour_report::units::ByteSize;
 const USABLE_SPACE_FRACTION: f64 = 0.9;
 
 /// Returns the capacity of each of `node_count` nodes that share the file system of `cluster_dir`.
-pub fn node_capacity(cluster_dir: &Path, node_count: u32) -> Result<ByteSize> {
+pub fn compute_node_capacity(cluster_dir: &Path, node_count: u32) -> Result<ByteSize> {
     let available_bytes = free_bytes(cluster_dir)?;
     let bytes_per_node =
         (available_bytes as f64 * USABLE_SPACE_FRACTION / f64::from(node_count)) as u64;

@@ -231,8 +231,8 @@ impl LocalCluster {
 async fn apply_node_removals(layout: &mut ClusterLayout, metadata: &Metadata) -> Result<()> {
     let map = metadata.refresh_map().await?;
     for raw_node_id in layout.plan.node_ids() {
-        let node = NodeId(raw_node_id);
-        if !map.nodes.contains_key(&node) && was_removed(metadata, node).await? {
+        let node_id = NodeId(raw_node_id);
+        if !map.nodes.contains_key(&node_id) && was_removed(metadata, node_id).await? {
             remove_node(&layout.cluster_dir, raw_node_id)?;
         }
     }

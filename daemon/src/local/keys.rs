@@ -50,7 +50,7 @@ pub fn ensure_master_key_file(
     let default_path = cluster_dir.join("master.key");
     let previous_key_file = read_last_key_settings(cluster_dir)
         .ok()
-        .and_then(|keys| keys.master_key_file);
+        .and_then(|key_settings| key_settings.master_key_file);
     let non_default_key_file = explicit_file
         .map(|file| canonicalize_if_inside_dir(cluster_dir, file))
         .or_else(|| {
@@ -173,27 +173,30 @@ mod tests {
         let (cluster_dir, external_dir) =
             (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let default_path = cluster_dir.path().join("master.key");
-        let resolve = |explicit_file: Option<&Path>| {
+        let ensure_key_file = |explicit_file: Option<&Path>| {
             ensure_master_key_file(cluster_dir.path(), explicit_file).map(Option::unwrap)
         };
-        assert_eq!(resolve(None).unwrap(), default_path);
+        assert_eq!(ensure_key_file(None).unwrap(), default_path);
         let key_text = fs::read_to_string(&default_path).unwrap();
         assert!(
             key_text.len() == 65 && key_text.ends_with('\n'),
             "the key file should end with a newline, so that another key can be appended"
         );
-        assert_eq!(resolve(None).unwrap(), default_path);
+        assert_eq!(ensure_key_file(None).unwrap(), default_path);
         assert_eq!(fs::read_to_string(&default_path).unwrap(), key_text);
 
         let other_key_file = external_dir.path().join("key");
         assert!(
-            resolve(Some(&other_key_file))
+            ensure_key_file(Some(&other_key_file))
                 .unwrap_err()
                 .to_string()
                 .contains("failed to read the master key")
         );
         fs::write(&other_key_file, &key_text).unwrap();
-        assert_eq!(resolve(Some(&other_key_file)).unwrap(), other_key_file);
+        assert_eq!(
+            ensure_key_file(Some(&other_key_file)).unwrap(),
+            other_key_file
+        );
         // Simulate the configuration left by a previous start.
         fs::create_dir(cluster_dir.path().join("gateway-1")).unwrap();
         let text = format!(
@@ -201,8 +204,8 @@ mod tests {
             other_key_file.display().to_string()
         );
         fs::write(cluster_dir.path().join("gateway-1/config.toml"), text).unwrap();
-        assert_eq!(resolve(None).unwrap(), other_key_file);
-        assert_eq!(resolve(Some(&default_path)).unwrap(), default_path);
+        assert_eq!(ensure_key_file(None).unwrap(), other_key_file);
+        assert_eq!(ensure_key_file(Some(&default_path)).unwrap(), default_path);
     }
 
     #[test]

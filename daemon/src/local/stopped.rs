@@ -1,6 +1,6 @@
 //! Access to the replica and disk directories of a stopped single-machine cluster.
 
-use crate::config::{self, Plan};
+use crate::config::{self, LocalClusterPlan};
 use crate::files::PathContext;
 use crate::local::layout::{disk_dir, lock_cluster_dir, meta_dir};
 use anyhow::{Result, bail};
@@ -28,7 +28,7 @@ pub fn ensure_no_unfinished_restore(cluster_dir: &Path, replica_count: usize) ->
 /// The directory of a stopped cluster, locked so that the cluster cannot start.
 pub struct StoppedCluster {
     cluster_dir: PathBuf,
-    plan: Plan,
+    plan: LocalClusterPlan,
     _dir_lock: File,
 }
 

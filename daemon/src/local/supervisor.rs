@@ -120,7 +120,7 @@ impl SupervisedProcess {
     pub async fn wait_ready(&self, max_wait: Duration) -> Result<u32> {
         let mut state_rx = self.state_rx.clone();
         let mut last_exit_reason = None;
-        let wait_until_ready = async {
+        let ready_future = async {
             loop {
                 match state_rx.borrow_and_update().clone() {
                     ProcessState::Ready { pid } => return Ok(pid),
@@ -140,7 +140,7 @@ impl SupervisedProcess {
                 })?;
             }
         };
-        let outcome = timeout(max_wait, wait_until_ready).await;
+        let outcome = timeout(max_wait, ready_future).await;
         outcome.unwrap_or_else(|_| {
             let exit_suffix =
                 last_exit_reason.map_or(String::new(), |reason| format!("; last exit: {reason}"));
@@ -226,7 +226,7 @@ impl Supervisor {
             } else {
                 backoff
             };
-            if !wait_for_start(&mut control_rx, should_restart.then_some(backoff)).await {
+            if !wait_for_restart(&mut control_rx, should_restart.then_some(backoff)).await {
                 return;
             }
             backoff = (backoff * 2).min(RESTART_BACKOFF_MIN_MAX.1);
@@ -262,7 +262,7 @@ impl Supervisor {
             executable_path,
         )
         .args(&self.spec.arguments)
-        .envs(disable_huge_pages_env_var(&self.spec.arguments))
+        .envs(huge_pages_override(&self.spec.arguments))
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(log_file)
@@ -343,7 +343,7 @@ impl Supervisor {
 ///
 /// Returns `None` if the variable is already set. Also returns `None` for gateways, which keep huge
 /// pages for throughput.
-fn disable_huge_pages_env_var(arguments: &[String]) -> Option<(&'static str, &'static str)> {
+fn huge_pages_override(arguments: &[String]) -> Option<(&'static str, &'static str)> {
     const HUGE_PAGES_ENV_VAR: &str = "MIMALLOC_ALLOW_THP";
     let is_gateway = arguments.first().is_some_and(|role| role == "gateway");
     (!is_gateway && std::env::var_os(HUGE_PAGES_ENV_VAR).is_none())
@@ -375,7 +375,7 @@ async fn next_line_or_pending<R: tokio::io::AsyncBufRead + Unpin>(
 /// Waits until the process should be started again: on `ControlMessage::Start`, or after `restart_delay`
 /// if it is set. A `Kill` or `Stop` message cancels the automatic restart. Returns `false` if the
 /// control channel is closed.
-async fn wait_for_start(
+async fn wait_for_restart(
     control_rx: &mut mpsc::Receiver<ControlMessage>,
     restart_delay: Option<Duration>,
 ) -> bool {

@@ -61,9 +61,9 @@ impl MetricsPage {
     /// Adds the request metrics of each gateway. Each entry is a gateway's name and its metrics.
     pub fn add_request_metrics(&mut self, gateway_metrics: &[(String, RequestMetrics)]) {
         let gateway_labels = |gateway_name: &String| vec![("gateway", gateway_name.clone())];
-        let duration_histograms = gateway_metrics.iter().flat_map(|(gateway, metrics)| {
+        let duration_histograms = gateway_metrics.iter().flat_map(|(gateway_name, metrics)| {
             metrics.requests.iter().map(move |request_series| {
-                let mut labels = gateway_labels(gateway);
+                let mut labels = gateway_labels(gateway_name);
                 labels.push(("operation", request_series.operation.clone()));
                 labels.push(("status", request_series.status.clone()));
                 labels.push(("transport", request_series.transport.clone()));
@@ -78,9 +78,9 @@ impl MetricsPage {
         );
         let transfer_series: Vec<_> = gateway_metrics
             .iter()
-            .flat_map(|(gateway, metrics)| {
+            .flat_map(|(gateway_name, metrics)| {
                 metrics.flows.iter().map(move |transfer_metrics| {
-                    let mut labels = gateway_labels(gateway);
+                    let mut labels = gateway_labels(gateway_name);
                     labels.push(("operation", transfer_metrics.operation.clone()));
                     labels.push(("transport", transfer_metrics.transport.clone()));
                     (labels, transfer_metrics)
@@ -112,9 +112,9 @@ impl MetricsPage {
             "Response body bytes sent",
             sent_bytes,
         );
-        let error_counts = gateway_metrics.iter().flat_map(|(gateway, metrics)| {
+        let error_counts = gateway_metrics.iter().flat_map(|(gateway_name, metrics)| {
             metrics.errors.iter().map(move |(code, count)| {
-                let mut labels = gateway_labels(gateway);
+                let mut labels = gateway_labels(gateway_name);
                 labels.push(("code", code.clone()));
                 (labels, *count as f64)
             })
@@ -126,13 +126,19 @@ impl MetricsPage {
 
     fn add_bucket_request_metrics(&mut self, gateway_metrics: &[(String, RequestMetrics)]) {
         let bucket_series = || {
-            gateway_metrics.iter().flat_map(|(gateway, metrics)| {
-                metrics.buckets.iter().map(move |(bucket, metrics)| {
-                    (
-                        vec![("gateway", gateway.clone()), ("bucket", bucket.clone())],
-                        metrics,
-                    )
-                })
+            gateway_metrics.iter().flat_map(|(gateway_name, metrics)| {
+                metrics
+                    .buckets
+                    .iter()
+                    .map(move |(bucket_name, bucket_metrics)| {
+                        (
+                            vec![
+                                ("gateway", gateway_name.clone()),
+                                ("bucket", bucket_name.clone()),
+                            ],
+                            bucket_metrics,
+                        )
+                    })
             })
         };
         if bucket_series().next().is_none() {
@@ -284,7 +290,7 @@ mod tests {
     #[test]
     fn request_metrics_have_all_labels() {
         let request_counters = RequestCounters::default();
-        request_counters.set_bucket_limit(1);
+        request_counters.set_max_tracked_buckets(1);
         let bucket_counters = request_counters.ensure_bucket_counters("b", |_| true);
         let request = CompletedRequest {
             operation: MetricsOperation::GetObject,
@@ -301,7 +307,7 @@ mod tests {
         let mut page = MetricsPage::default();
         page.add_request_metrics(&[("g\"1".to_owned(), request_counters.metrics())]);
         let page_text = page.into_text();
-        let metric_value = |name_suffix: &str, labels: &str| {
+        let gateway_metric_value = |name_suffix: &str, labels: &str| {
             find_metric_value(
                 &page_text,
                 &format!("tenfour_gateway_{name_suffix}{{gateway=\"g\\\"1\",{labels}}}"),
@@ -309,7 +315,7 @@ mod tests {
         };
         let get_object_labels = "operation=\"GetObject\",status=\"4xx\",transport=\"http\"";
         assert_eq!(
-            metric_value("request_duration_seconds_count", get_object_labels),
+            gateway_metric_value("request_duration_seconds_count", get_object_labels),
             Some(1.0),
             "{page_text}"
         );
@@ -330,18 +336,18 @@ mod tests {
             "{page_text}"
         );
         assert_eq!(
-            metric_value(
+            gateway_metric_value(
                 "request_sent_bytes_total",
                 "operation=\"GetObject\",transport=\"http\""
             ),
             Some(300.0)
         );
         assert_eq!(
-            metric_value("request_errors_total", "code=\"NoSuchKey\""),
+            gateway_metric_value("request_errors_total", "code=\"NoSuchKey\""),
             Some(1.0)
         );
         assert_eq!(
-            metric_value("bucket_request_errors_total", "bucket=\"b\""),
+            gateway_metric_value("bucket_request_errors_total", "bucket=\"b\""),
             Some(1.0)
         );
     }

@@ -85,15 +85,15 @@ impl MetricsPage {
         }
     }
 
-    fn add_health_state(&mut self, state: Severity) {
+    fn add_health_state(&mut self, severity: Severity) {
         let help = "The health that `tenfour status` reports: 0 ok, 1 warning, 2 critical";
-        self.add_gauge("health_state", help, f64::from(state as u8));
+        self.add_gauge("health_state", help, f64::from(severity as u8));
     }
 
     /// Adds all metrics that are computed from the cluster's `ClusterHealth`.
     pub fn add_health(&mut self, health: &ClusterHealth) {
         self.add_health_state(Verdict::new(health).worst_severity);
-        self.add_nodes(&health.status, &health.effective_map);
+        self.add_node_metrics(&health.status, &health.effective_map);
         self.add_disk_usage(&health.status);
         self.add_disk_io_metrics(&health.status);
         self.add_event_backlogs(&health.event_backlogs);
@@ -204,35 +204,35 @@ impl MetricsPage {
     fn add_replication(&mut self, replication: &ReplicationByBucket) {
         let mut add_bucket_gauges =
             |name: &str, help: &str, read_field: fn(&BucketReplicationStatus) -> u64| {
-                let samples = replication.iter().map(|(bucket, state)| {
-                    (vec![("bucket", bucket.clone())], read_field(state) as f64)
+                let samples = replication.iter().map(|(bucket, status)| {
+                    (vec![("bucket", bucket.clone())], read_field(status) as f64)
                 });
                 self.add_gauges(name, help, samples);
             };
         add_bucket_gauges(
             "replication_oldest_pending_seconds",
             "Age of the oldest change that has not reached the bucket's replication destination",
-            |state| state.oldest_pending_seconds,
+            |status| status.oldest_pending_seconds,
         );
         add_bucket_gauges(
             "replication_pending_versions",
             "Versions waiting to be replicated",
-            |state| state.pending.version_count,
+            |status| status.pending.version_count,
         );
         add_bucket_gauges(
             "replication_pending_bytes",
             "Size of the versions waiting to be replicated",
-            |state| state.pending.bytes,
+            |status| status.pending.bytes,
         );
         add_bucket_gauges(
             "replication_failed_versions",
             "Versions that could not be replicated, and are not retried automatically",
-            |state| state.failed.version_count,
+            |status| status.failed.version_count,
         );
         add_bucket_gauges(
             "replication_failed_bytes",
             "Size of the versions that could not be replicated",
-            |state| state.failed.bytes,
+            |status| status.failed.bytes,
         );
     }
 
@@ -355,7 +355,7 @@ impl MetricsPage {
         );
     }
 
-    fn add_nodes(&mut self, status: &ClusterStatus, effective_map: &ClusterMap) {
+    fn add_node_metrics(&mut self, status: &ClusterStatus, effective_map: &ClusterMap) {
         let labelled_nodes = || {
             effective_map
                 .nodes
@@ -489,9 +489,9 @@ impl MetricsPage {
                 |counters: &Counters| counters.get(name).copied().unwrap_or(0) as f64;
             let scaled_samples = |scale: f64| {
                 let gateway_counters = counters_per_gateway.iter();
-                gateway_counters.map(move |(gateway, counters)| {
+                gateway_counters.map(move |(gateway_name, counters)| {
                     (
-                        vec![("gateway", gateway.clone())],
+                        vec![("gateway", gateway_name.clone())],
                         counter_value(counters) * scale,
                     )
                 })

@@ -15,13 +15,13 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// has caught up. The local replica is identified by its address, because it gets a new id when it
 /// rejoins after losing its data.
 pub(super) async fn monitor_catch_up(
-    config: &MetadataClientOptions,
+    client_options: &MetadataClientOptions,
     own_address: &HostPort,
     readiness: &Readiness,
 ) -> Infallible {
     let mut previous_status = None;
     loop {
-        let status = query_running_replicas(config).await;
+        let status = query_running_replicas(client_options).await;
         readiness.set(match &status {
             Some(status) => check_caught_up(
                 status,

@@ -58,7 +58,7 @@ pub fn build_listener_configs(
 /// Serves the console until `shutdown` resolves. Also records the metrics history that the
 /// console's charts show. If the console's port is in use, keeps retrying the bind without
 /// affecting the S3 listener.
-pub async fn serve(
+pub async fn serve_console(
     gateway: &Gateway,
     configs: Option<(HttpConfig, AdminConfig)>,
     shutdown: impl Future<Output = ()> + Send + 'static,

@@ -121,7 +121,9 @@ fn inspect_dir(section: &DiskSection, cluster_id: ClusterId, node_id: NodeId) ->
         return DirContents::Unknown;
     }
     match read_superblock_from_dir(dir) {
-        Ok(Some(superblock)) if (superblock.cluster, superblock.node) == (cluster_id, node_id) => {
+        Ok(Some(superblock))
+            if (superblock.cluster_id, superblock.node_id) == (cluster_id, node_id) =>
+        {
             DirContents::Disk(superblock.disk_id)
         }
         Ok(None)
@@ -208,11 +210,11 @@ async fn resolve_disk<'a>(
     if !section.replace_lost {
         return Ok(disk_with_id(configured_id));
     }
-    let dir = section.dir.display();
+    let display_dir = section.dir.display();
     match read_superblock_from_dir(&section.dir) {
         Ok(Some(superblock))
-            if superblock.cluster == node_config.cluster.cluster_id()?
-                && superblock.node == node =>
+            if superblock.cluster_id == node_config.cluster.cluster_id()?
+                && superblock.node_id == node =>
         {
             return Ok(disk_with_id(superblock.disk_id));
         }
@@ -237,7 +239,7 @@ async fn resolve_disk<'a>(
                 tracing::warn!(
                     configured = %configured_id,
                     id = %replacement_id,
-                    directory = %dir,
+                    directory = %display_dir,
                     "the disk directory's contents were lost; initialising it as a new disk"
                 );
                 Ok(disk_with_id(replacement_id))
@@ -249,7 +251,7 @@ async fn resolve_disk<'a>(
                 ) =>
             {
                 tracing::error!(
-                    configured = %configured_id, directory = %dir, %error,
+                    configured = %configured_id, directory = %display_dir, %error,
                     "the disk was marked lost, and its directory is a mount point that still \
                      holds old files; move or delete them to put the disk back in service"
                 );
@@ -259,13 +261,15 @@ async fn resolve_disk<'a>(
                 })
             }
             Err(error) => Err(error).with_context(|| {
-                format!("failed to move aside the lost disk's leftover files in {dir}")
+                format!("failed to move aside the lost disk's leftover files in {display_dir}")
             }),
         },
         Ok(other) => bail!(
             "unexpected response from the metadata service when replacing disk {configured_id}: {other:?}"
         ),
-        Err(rejection) => bail!("failed to replace disk {configured_id} in {dir}: {rejection}"),
+        Err(rejection) => {
+            bail!("failed to replace disk {configured_id} in {display_dir}: {rejection}")
+        }
     }
 }
 

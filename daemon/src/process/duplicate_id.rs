@@ -60,7 +60,8 @@ pub async fn reject_duplicate_id(
     let holds_registered_or_unreadable_disk =
         |section: &DiskSection| match read_superblock_from_dir(&section.dir) {
             Ok(Some(superblock)) => {
-                superblock.cluster == cluster_id && map.node_of(superblock.disk_id) == Some(node_id)
+                superblock.cluster_id == cluster_id
+                    && map.node_of(superblock.disk_id) == Some(node_id)
             }
             result => result.is_err(),
         };

@@ -15,11 +15,11 @@ use super::{
     raise_descriptor_limit, replicas,
 };
 use crate::config::{
-    ClusterSection, EventsSection, GatewayFile, ProxiesSection, defaults, load_master_keys,
-    service_configs,
+    ClusterSection, EventsSection, GatewayFile, ProxiesSection, build_service_configs, defaults,
+    load_master_keys,
 };
 use crate::connect::{READY_TIMEOUT, connect_with_scope_and_retry};
-use crate::hosts::{listen_address_or_wildcard, parse_or_resolve_ip, resolve_listen_address};
+use crate::hosts::{parse_or_resolve_ip, resolve_listen_address, resolve_or_use_wildcard};
 use anyhow::{Context, Result, bail};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -87,10 +87,12 @@ pub async fn run(
     let mut encoder = codec::open_encoder(&gateway_file.codec)?;
     let (gateway_settings, base_http_config) = (
         gateway_config(&gateway_file, &encoder)?,
-        http_config(&gateway_file)?,
+        build_http_config(&gateway_file)?,
     );
-    let (mut admin_settings, keys_config) =
-        (admin_config(&gateway_file)?, gateway_settings.keys.clone());
+    let (mut admin_settings, keys_config) = (
+        build_admin_config(&gateway_file)?,
+        gateway_settings.keys.clone(),
+    );
     admin_settings.deployment =
         super::deployment::detect_deployment(&config_path, arguments.end_with_stdin);
     let audit_log = open_audit_log(&gateway_file)?;
@@ -115,7 +117,7 @@ pub async fn run(
     let Some(gateway) = gateway else {
         return Ok(());
     };
-    admin_settings.commands = command_factory.map(|create_commands| {
+    admin_settings.command_registry = command_factory.map(|create_commands| {
         create_commands(GatewayCommandContext {
             gateway: gateway.clone(),
             gateway_name: gateway_name(&gateway_file),
@@ -126,8 +128,8 @@ pub async fn run(
     });
     if let Some((_, console_admin_config)) = &mut console_configs {
         console_admin_config
-            .commands
-            .clone_from(&admin_settings.commands);
+            .command_registry
+            .clone_from(&admin_settings.command_registry);
     }
     tokio::spawn(replicas::save_addresses_from_client(
         config_path,
@@ -135,8 +137,8 @@ pub async fn run(
         gateway.metadata().watch_replicas(),
     ));
     encoder.calibrate(&gateway);
-    gateway.keys().log_master_key_problems();
-    let listeners = open_listeners(
+    gateway.key_manager().log_master_key_problems();
+    let servers_result = create_s3_servers(
         &gateway_file,
         listen_socket,
         http_server_config,
@@ -144,11 +146,11 @@ pub async fn run(
         &gateway,
     )
     .await;
-    let serve_result = match listeners {
-        Ok(listeners) => {
+    let serve_result = match servers_result {
+        Ok(servers) => {
             serve_until_shutdown(
                 &gateway_file,
-                (listeners, console_configs),
+                (servers, console_configs),
                 &monitoring,
                 (&gateway, &audit_log, &tracer),
                 &encoder,
@@ -213,18 +215,18 @@ async fn start(
     }
 }
 
-struct ClientListeners {
+struct S3Servers {
     http_server: Server,
     rdma_server: Option<RdmaServer>,
 }
 
-async fn open_listeners(
+async fn create_s3_servers(
     gateway_file: &GatewayFile,
     listen_socket: ListenSocket,
     http_server_config: HttpConfig,
     admin_settings: &AdminConfig,
     gateway: &Gateway,
-) -> Result<ClientListeners> {
+) -> Result<S3Servers> {
     // Parse and cache the IAM users now, so that the first requests do not have to.
     iam_directory(&gateway.metadata().config());
     let audit_log = http_server_config.audit.clone();
@@ -236,7 +238,7 @@ async fn open_listeners(
         http_server_config.with_counters(gateway.counters()),
         admin_settings,
     )?;
-    let rdma_server = match rdma_config(gateway_file)? {
+    let rdma_server = match build_rdma_config(gateway_file)? {
         Some(config) => Some(
             RdmaServer::bind(
                 backend,
@@ -251,7 +253,7 @@ async fn open_listeners(
         ),
         None => None,
     };
-    Ok(ClientListeners {
+    Ok(S3Servers {
         http_server,
         rdma_server,
     })
@@ -261,12 +263,12 @@ async fn open_listeners(
 async fn serve_until_shutdown(
     gateway_file: &GatewayFile,
     (
-        ClientListeners {
+        S3Servers {
             http_server,
             rdma_server,
         },
         console_configs,
-    ): (ClientListeners, Option<(HttpConfig, AdminConfig)>),
+    ): (S3Servers, Option<(HttpConfig, AdminConfig)>),
     monitoring: &MonitoringEndpoints,
     (gateway, audit_log, tracer): (&Gateway, &AuditLog, &Tracer),
     encoder: &ErasureEncoder,
@@ -286,7 +288,7 @@ async fn serve_until_shutdown(
             .counters()
             .snapshot()
             .into_iter()
-            .chain(gateway.keys().master_key_metrics());
+            .chain(gateway.key_manager().master_key_metrics());
         counters
             .chain(encoder.counters())
             .chain(audit_log.counters())
@@ -317,7 +319,7 @@ async fn serve_until_shutdown(
         wait_for_shutdown,
         http_server.run(http_stop_signal),
         serve_rdma,
-        console::serve(gateway, console_configs, console_stop_signal)
+        console::serve_console(gateway, console_configs, console_stop_signal)
     );
     drop((
         backup_task,
@@ -421,7 +423,7 @@ pub(super) fn gateway_config(
         keys: KeysConfig {
             master_keys: load_master_keys(gateway_file.master_key_file.as_deref())?,
             region: gateway_file.region.clone(),
-            services: service_configs(&gateway_file.kms)?,
+            services: build_service_configs(&gateway_file.kms)?,
         },
         ..GatewayConfig::new(
             gateway_file.cluster.cluster_id()?,
@@ -478,7 +480,7 @@ pub fn validate_lifecycle_day(day_length: Period) -> Result<Duration> {
 }
 
 /// Returns the configuration for S3 over RDMA, if it is enabled.
-pub(super) fn rdma_config(gateway_file: &GatewayFile) -> Result<Option<RdmaConfig>> {
+pub(super) fn build_rdma_config(gateway_file: &GatewayFile) -> Result<Option<RdmaConfig>> {
     if gateway_file.rdma_listen.is_empty() {
         return Ok(None);
     }
@@ -533,7 +535,7 @@ fn rdma_token_memory_bytes(gateway_file: &GatewayFile) -> Result<usize> {
 
 /// Returns the configuration for RDMA transfers that are requested with the `x-amz-rdma-token`
 /// header. These transfers are disabled unless `rdma_listen` is set.
-fn rdma_token_config(gateway_file: &GatewayFile) -> Result<TokenConfig> {
+fn build_rdma_token_config(gateway_file: &GatewayFile) -> Result<TokenConfig> {
     if gateway_file.rdma_listen.is_empty() {
         return Ok(TokenConfig::default());
     }
@@ -569,9 +571,9 @@ fn rdma_token_config(gateway_file: &GatewayFile) -> Result<TokenConfig> {
     })
 }
 
-pub(super) fn http_config(gateway_file: &GatewayFile) -> Result<HttpConfig> {
+pub(super) fn build_http_config(gateway_file: &GatewayFile) -> Result<HttpConfig> {
     Ok(HttpConfig {
-        listen: listen_address_or_wildcard(&gateway_file.listen).context("listen")?,
+        listen: resolve_or_use_wildcard(&gateway_file.listen).context("listen")?,
         region: gateway_file.region.clone(),
         domain: gateway_file.domain.clone(),
         sigv2: parse_sigv2(&gateway_file.sigv2)?,
@@ -583,16 +585,16 @@ pub(super) fn http_config(gateway_file: &GatewayFile) -> Result<HttpConfig> {
             .map(ProxiesSection::to_trusted_proxies)
             .transpose()?
             .unwrap_or_default(),
-        rdma_tokens: rdma_token_config(gateway_file)?,
+        rdma_tokens: build_rdma_token_config(gateway_file)?,
         bucket_log_interval: validate_bucket_log_interval(gateway_file.bucket_logs_every)?,
         ..HttpConfig::default()
     })
 }
 
-pub(super) fn admin_config(gateway_file: &GatewayFile) -> Result<AdminConfig> {
+pub(super) fn build_admin_config(gateway_file: &GatewayFile) -> Result<AdminConfig> {
     Ok(AdminConfig {
         allow_local_identity_providers: gateway_file.local_identity_providers,
-        identity_providers: crate::config::identity_provider_configs(
+        identity_providers: crate::config::build_identity_provider_configs(
             &gateway_file.identity_providers,
         )?,
         ..AdminConfig::default()

@@ -6,7 +6,7 @@ use super::{
     wait_for_shutdown_signal,
 };
 use crate::config::{self, Credentials, MetaFile};
-use crate::hosts::listen_address_or_wildcard;
+use crate::hosts::resolve_or_use_wildcard;
 use crate::joining::join_handler;
 use crate::mounts::require_disk_mounted;
 use anyhow::{Context, Result, bail};
@@ -67,11 +67,11 @@ async fn run_replica(
         );
     }
     let marker_paths = bootstrap_marker_paths(&config_path, &meta_file.dir);
-    let mut config = server_config(&meta_file, may_bootstrap(&config_path, &meta_file))?;
+    let mut config = build_server_config(&meta_file, may_bootstrap(&config_path, &meta_file))?;
     config.bootstrap_markers = marker_paths.into();
     config.discovered_peers = config::load_known_replicas(&config_path, &meta_file.cluster.id);
     config.join_handler = Some(join_handler(config_path.clone(), meta_file.clone()));
-    let client_config = MetadataClientOptions::new(
+    let client_options = MetadataClientOptions::new(
         config.cluster,
         config.cluster_key.clone(),
         config.peers.values().cloned().collect(),
@@ -99,7 +99,7 @@ async fn run_replica(
         result = shutdown => { result?; None }
         reason = server.wait_for_fatal_error() => Some(reason),
         never = replicas::save_addresses_from_server(&server, &config_path, &meta_file.cluster.id) => match never {},
-        never = caught_up::monitor_catch_up(&client_config, own_address, readiness), if meta_file.ready_listen.is_some() => match never {},
+        never = caught_up::monitor_catch_up(&client_options, own_address, readiness), if meta_file.ready_listen.is_some() => match never {},
     };
     readiness.set(Err(NotReadyReason::Stopping));
     server.shutdown().await;
@@ -150,7 +150,7 @@ pub(super) fn validate_timeouts(meta_file: &MetaFile) -> Result<()> {
     Ok(())
 }
 
-pub(super) fn server_config(
+pub(super) fn build_server_config(
     meta_file: &MetaFile,
     may_bootstrap: bool,
 ) -> Result<MetadataServerConfig> {
@@ -167,7 +167,7 @@ pub(super) fn server_config(
         meta_file.cluster.cluster_id()?,
         meta_file.cluster.read_cluster_key()?,
     );
-    let listen_address = listen_address_or_wildcard(&meta_file.listen).context("listen")?;
+    let listen_address = resolve_or_use_wildcard(&meta_file.listen).context("listen")?;
     Ok(MetadataServerConfig {
         index_group_count: meta_file.index_groups,
         may_bootstrap: meta_file.bootstrap,
@@ -259,9 +259,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut meta_file = test_meta_file(&dir.path().join("meta"));
         meta_file.bootstrap = true;
-        server_config(&meta_file, false).unwrap();
+        build_server_config(&meta_file, false).unwrap();
         assert!(
-            server_config(&meta_file, true)
+            build_server_config(&meta_file, true)
                 .err()
                 .unwrap()
                 .to_string()

@@ -49,7 +49,7 @@ impl MonitoringEndpoints {
         snapshot_counters: &impl Fn() -> Counters,
     ) {
         let request_counters = &gateway.counters().requests;
-        request_counters.set_bucket_limit(self.max_tracked_buckets);
+        request_counters.set_max_tracked_buckets(self.max_tracked_buckets);
         let snapshot_request_metrics = || request_counters.metrics();
         let build_page = async || {
             let mut page = MetricsPage::default();

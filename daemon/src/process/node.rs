@@ -9,7 +9,7 @@ use super::duplicate_id::reject_duplicate_id;
 use super::readiness::{NotReadyReason, Readiness};
 use super::registration::NodeRegistration;
 use super::removed::{NodeRemovedError, was_removed};
-use super::unconfigured_disks::{UnconfiguredDisks, accounted_for_disk_ids};
+use super::unconfigured_disks::{UnconfiguredDisks, possibly_configured_disk_ids};
 use super::waiting::{connect_when_ready, retry_until_response};
 use super::{
     ProcessArguments, announce_ready, logging, raise_descriptor_limit, replicas,
@@ -206,7 +206,7 @@ async fn open_disks_and_register<'a>(
     let configured_disks = resolve_configured_disks(node_file, map, metadata).await?;
     let config = NodeConfig {
         fabric: fabric_endpoints,
-        ..node_config(node_file, &configured_disks, map)?
+        ..build_node_config(node_file, &configured_disks, map)?
     };
     for disk in config
         .disks
@@ -336,7 +336,7 @@ fn check_caught_up(
     if map
         .nodes
         .get(&node_id)
-        .is_none_or(|node| node.state != NodeState::Up)
+        .is_none_or(|map_node| map_node.state != NodeState::Up)
     {
         return Err(NotReadyReason::NotUp);
     }
@@ -370,7 +370,7 @@ async fn wait_for_out_state(metadata: &Metadata, node_id: NodeId, should_be_out:
     }
 }
 
-fn node_config(
+fn build_node_config(
     node_file: &NodeFile,
     disks: &[ConfiguredDisk<'_>],
     map: &Arc<ClusterMap>,
@@ -565,7 +565,7 @@ async fn heartbeat_loop(
             }
             lost_disk_ids.extend(
                 unconfigured_disks
-                    .update_and_list_lost(&map, &accounted_for_disk_ids(disks, node, &map)),
+                    .update_and_list_lost(&map, &possibly_configured_disk_ids(disks, node, &map)),
             );
         }
         node.set_cluster_map(&map);

@@ -19,7 +19,7 @@ use tenfour_types::{DiskId, NodeId, Scaled};
 /// A directory with the `replace_lost` option may hold a replacement disk, whose id is recorded
 /// only in that directory. If such a directory is unreadable, it could hold any disk, so all disks
 /// in the map count as configured.
-pub fn accounted_for_disk_ids(
+pub fn possibly_configured_disk_ids(
     disks: &[ConfiguredDisk<'_>],
     node: &Node,
     map: &ClusterMap,
@@ -228,7 +228,7 @@ mod tests {
                 capacity_bytes: capacity.0,
                 is_blocked_by_leftovers: false,
             }];
-            let configured_ids = accounted_for_disk_ids(&disks, &node, &map);
+            let configured_ids = possibly_configured_disk_ids(&disks, &node, &map);
             assert_eq!(
                 UnconfiguredDisks::new(NodeId(1), Duration::ZERO)
                     .update_and_list_lost(&map, &configured_ids),

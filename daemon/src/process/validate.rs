@@ -38,9 +38,11 @@ pub trait Validate {
     fn tcp_listen_addresses(&self) -> Vec<HostPort>;
 }
 
-fn validate_common_options(cluster: &ClusterSection, file: &impl LogOptions) -> Result<()> {
+fn validate_common_options(cluster: &ClusterSection, log_options: &impl LogOptions) -> Result<()> {
     cluster.cluster_id()?;
-    file.log_level().map_or(Ok(()), crate::log::validate_level)
+    log_options
+        .log_level()
+        .map_or(Ok(()), crate::log::validate_log_filter)
 }
 
 fn require_min_size(option_name: &str, size: ByteSize, min_bytes: usize) -> Result<()> {
@@ -78,7 +80,7 @@ fn parse_tcp_entries(option_name: &str, entries: &[String]) -> Result<Vec<HostPo
 pub fn reject_port_conflicts(listen_addresses: &[HostPort]) -> Result<()> {
     let is_wildcard = |address: &HostPort| matches!(address, HostPort::Ip(socket) if socket.ip().is_unspecified());
     let port_of = |address: &HostPort| match address {
-        HostPort::Ip(socket) => socket.port(),
+        HostPort::Ip(socket_address) => socket_address.port(),
         HostPort::Name(name) => name.port(),
     };
     for (position, address) in listen_addresses.iter().enumerate() {
@@ -115,7 +117,7 @@ fn require_short_socket_paths(option_name: &str, addresses: &[String]) -> Result
 /// process may already be running and using them.
 fn require_local_addresses(addresses: &[HostPort]) -> Result<()> {
     for address in addresses {
-        let ip = crate::hosts::listen_address_or_wildcard(address)?.ip();
+        let ip = crate::hosts::resolve_or_use_wildcard(address)?.ip();
         std::net::UdpSocket::bind(SocketAddr::new(ip, 0))
             .with_context(|| format!("{address} is not an address of this machine"))?;
     }
@@ -141,7 +143,7 @@ impl Validate for MetaFile {
     }
 
     fn validate_on_host(&self, config_path: &Path) -> Result<()> {
-        meta::server_config(self, meta::may_bootstrap(config_path, self))?;
+        meta::build_server_config(self, meta::may_bootstrap(config_path, self))?;
         if tenfour_metadata::restore::is_vacant(&self.dir).unwrap_or(false) {
             crate::mounts::require_disk_mounted(&self.dir)?;
         }
@@ -292,9 +294,9 @@ impl Validate for GatewayFile {
     fn validate_on_host(&self, _: &Path) -> Result<()> {
         let config = gateway::gateway_config(self, &codec::open_encoder(&self.codec)?)?;
         tenfour_outbound::events::EventTargets::new(&config.events)?;
-        gateway::http_config(self)?;
-        gateway::admin_config(self)?;
-        gateway::rdma_config(self)?;
+        gateway::build_http_config(self)?;
+        gateway::build_admin_config(self)?;
+        gateway::build_rdma_config(self)?;
         if let Some(tls) = &self.tls {
             tls.check()?;
         }

@@ -75,8 +75,9 @@ async fn start_backup_only_node(
     let (cluster_id, node_id) = (node_file.cluster.cluster_id()?, NodeId(node_file.id));
     let to_disk_config = |section: &DiskSection| {
         let superblock = read_superblock_from_dir(&section.dir).ok().flatten();
-        let superblock = superblock
-            .filter(|superblock| (superblock.cluster, superblock.node) == (cluster_id, node_id))?;
+        let superblock = superblock.filter(|superblock| {
+            (superblock.cluster_id, superblock.node_id) == (cluster_id, node_id)
+        })?;
         let (dir, capacity_bytes) = (section.dir.clone(), section.capacity_bytes());
         Some(DiskConfig {
             id: superblock.disk_id,

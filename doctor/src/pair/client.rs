@@ -1,7 +1,7 @@
 //! Client side of `tenfour doctor --peer`: probes the network path to another host, and turns the
 //! results into findings.
 
-use super::datagrams::{outgoing_interface, probe_path_mtu, read_interface_mtu};
+use super::datagrams::{find_outgoing_interface, probe_path_mtu, read_interface_mtu};
 use super::server::now_micros;
 use super::session::{DoctorSession, HandshakeRole, PeerInfo, TestPort, TimeRequest};
 use super::{DEFAULT_PORT, ROCE_PORT, cluster_key};
@@ -40,7 +40,7 @@ pub async fn check_network_path(
     host_config: &HostConfig,
     peer: &str,
 ) -> Result<Vec<Finding>> {
-    let (key, peer_host_port) = (cluster_key(host_config)?, parse_peer_address(peer)?);
+    let (cluster_key, peer_host_port) = (cluster_key(host_config)?, parse_peer_address(peer)?);
     let connect_timeout = CONNECT_TIMEOUT.scaled();
     let connect_result = timeout(
         connect_timeout,
@@ -62,7 +62,7 @@ pub async fn check_network_path(
         raw_peer_address.ip().to_canonical(),
         raw_peer_address.port(),
     );
-    let mut session = DoctorSession::handshake(stream, &key, HandshakeRole::Client)
+    let mut session = DoctorSession::handshake(stream, &cluster_key, HandshakeRole::Client)
         .await
         .with_context(|| peer_host_port.to_string())?;
     let peer_info: Option<PeerInfo> = timeout(connect_timeout, session.receive())
@@ -192,7 +192,7 @@ async fn check_mtu(
     peer_info: &PeerInfo,
     needs_rdma: bool,
 ) -> Result<Vec<Finding>> {
-    let interface = outgoing_interface(host_root, local_ip, peer_address.ip());
+    let interface = find_outgoing_interface(host_root, local_ip, peer_address.ip());
     let (Some(local_mtu), Some(peer_mtu)) = (
         read_interface_mtu(host_root, interface.as_deref()),
         peer_info.mtu,

@@ -135,7 +135,7 @@ async fn send_and_await_echo(
 
 /// Returns the outgoing interface for `peer_ip`, according to `/proc/net/route`. That table is IPv4
 /// only, so this returns `None` for a remote IPv6 peer.
-pub fn outgoing_interface(
+pub fn find_outgoing_interface(
     host_root: &HostRoot,
     local_ip: IpAddr,
     peer_ip: IpAddr,
@@ -241,7 +241,7 @@ mod tests {
             ("sys/class/net/eth1/mtu", "9000"),
         ]);
         let interface_to = |peer_ip: &str| {
-            outgoing_interface(
+            find_outgoing_interface(
                 &host_root,
                 "10.0.0.4".parse().unwrap(),
                 peer_ip.parse().unwrap(),

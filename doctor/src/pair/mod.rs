@@ -21,11 +21,11 @@ const ROCE_PORT: u16 = 4791;
 
 /// Returns the cluster key, which the two hosts use to authenticate each other.
 fn cluster_key(host_config: &HostConfig) -> Result<ClusterKey> {
-    let cluster = host_config.cluster_section.as_ref();
-    let cluster = cluster.context(
+    let cluster_section = host_config.cluster_section.as_ref();
+    let cluster_section = cluster_section.context(
         "both hosts need the cluster key to authenticate: pass a configuration file with --config",
     )?;
-    cluster.read_cluster_key()
+    cluster_section.read_cluster_key()
 }
 
 #[cfg(test)]

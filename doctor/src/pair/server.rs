@@ -3,7 +3,9 @@
 //! this host's tenfour processes. Firewall problems can thus be found before those processes are
 //! started.
 
-use super::datagrams::{bind_no_fragment, echo_datagrams, outgoing_interface, read_interface_mtu};
+use super::datagrams::{
+    bind_no_fragment, echo_datagrams, find_outgoing_interface, read_interface_mtu,
+};
 use super::session::{DoctorSession, HandshakeRole, PeerInfo, TestPort, TimeRequest};
 use super::{ROCE_PORT, cluster_key};
 use crate::devices;
@@ -31,7 +33,7 @@ pub async fn serve(
     host_config: &HostConfig,
     address: SocketAddr,
 ) -> Result<()> {
-    let key = cluster_key(host_config)?;
+    let cluster_key = cluster_key(host_config)?;
     let listener = TcpListener::bind(address)
         .await
         .with_context(|| format!("failed to listen on {address}"))?;
@@ -40,7 +42,7 @@ pub async fn serve(
          Press Ctrl-C to stop"
     ));
     tokio::select! {
-        result = accept_loop(host_root, host_config, &key, &listener) => result,
+        result = accept_loop(host_root, host_config, &cluster_key, &listener) => result,
         result = wait_for_shutdown_signal(false) => result,
     }
 }
@@ -49,7 +51,7 @@ pub async fn serve(
 pub(super) async fn accept_loop(
     host_root: &HostRoot,
     host_config: &HostConfig,
-    key: &ClusterKey,
+    cluster_key: &ClusterKey,
     listener: &TcpListener,
 ) -> Result<()> {
     loop {
@@ -59,7 +61,7 @@ pub(super) async fn accept_loop(
         };
         let result = timeout(
             SESSION_TIMEOUT.scaled(),
-            serve_peer(host_root, host_config, key, stream, peer_address),
+            serve_peer(host_root, host_config, cluster_key, stream, peer_address),
         )
         .await;
         match result
@@ -83,7 +85,7 @@ pub(super) async fn accept_loop(
 async fn serve_peer(
     host_root: &HostRoot,
     host_config: &HostConfig,
-    key: &ClusterKey,
+    cluster_key: &ClusterKey,
     stream: TcpStream,
     peer_address: SocketAddr,
 ) -> Result<()> {
@@ -93,7 +95,7 @@ async fn serve_peer(
         peer_address.ip().to_canonical(),
         rand::random(),
     );
-    let mut session = DoctorSession::handshake(stream, key, HandshakeRole::Server).await?;
+    let mut session = DoctorSession::handshake(stream, cluster_key, HandshakeRole::Server).await?;
     let echo_socket = bind_no_fragment(SocketAddr::new(local_ip, local_address.port())).await;
     let echo_socket =
         echo_socket.with_context(|| format!("failed to bind UDP port {}", local_address.port()))?;
@@ -108,7 +110,7 @@ async fn serve_peer(
     let (test_ports, _listeners) = open_test_ports(host_config, local_ip).await;
     let mtu = read_interface_mtu(
         host_root,
-        outgoing_interface(host_root, local_ip, peer_ip).as_deref(),
+        find_outgoing_interface(host_root, local_ip, peer_ip).as_deref(),
     );
     session
         .send(&PeerInfo {

@@ -69,14 +69,18 @@ impl DoctorSession {
     /// Authenticates both ends with the cluster key.
     pub async fn handshake(
         mut stream: TcpStream,
-        key: &ClusterKey,
+        cluster_key: &ClusterKey,
         handshake_role: HandshakeRole,
     ) -> Result<Self> {
         stream.set_nodelay(true)?;
         let handshake_future = async {
             match handshake_role {
-                HandshakeRole::Client => initiate_session(&mut stream, key, PROTOCOL_HELLO).await,
-                HandshakeRole::Server => accept_session(&mut stream, key, PROTOCOL_HELLO).await,
+                HandshakeRole::Client => {
+                    initiate_session(&mut stream, cluster_key, PROTOCOL_HELLO).await
+                }
+                HandshakeRole::Server => {
+                    accept_session(&mut stream, cluster_key, PROTOCOL_HELLO).await
+                }
             }
         };
         let handshake_result = timeout(HANDSHAKE_TIMEOUT.scaled(), handshake_future).await;

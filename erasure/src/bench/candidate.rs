@@ -207,7 +207,7 @@ impl Candidate for Crc32cCandidate {
 
         let (data, mut parity) = split(shards);
         let shard_bytes = data[0].len();
-        let non_temporal = shard_bytes * TOTAL_SHARDS > kernel::private_cache_bytes();
+        let non_temporal = shard_bytes * TOTAL_SHARDS > kernel::l2_cache_bytes();
         for start in (0..shard_bytes).step_by(CRC_BLOCK_BYTES) {
             let block_range = start..shard_bytes.min(start + CRC_BLOCK_BYTES);
             std::hint::black_box(self.0.encode_block(

@@ -47,7 +47,7 @@ impl ThroughputResult {
         series: &Entry,
         samples: &ThroughputSamples,
         shard_bytes: usize,
-        residency: Residency,
+        cache_state: Residency,
     ) -> Self {
         let operation = series.operation;
         let ratio_to = |baseline_name: &str| {
@@ -57,7 +57,7 @@ impl ThroughputResult {
             kernel: series.kernel.clone(),
             operation,
             shard_bytes,
-            residency,
+            residency: cache_state,
             gb_per_s: median(series.rates.clone()),
             to_bound: ratio_to(MEMORY_BANDWIDTH_NAME),
             to_reference: ratio_to(REFERENCE_NAME),
@@ -106,11 +106,11 @@ static GOALS: [ThroughputGoal; 7] = {
 pub(super) fn evaluate_goals(
     samples: &ThroughputSamples,
     shard_bytes: usize,
-    residency: Residency,
+    cache_state: Residency,
 ) -> Vec<GoalResult> {
     let applicable_goals = GOALS
         .iter()
-        .filter(|goal| (goal.shard_bytes, goal.residency) == (shard_bytes, residency));
+        .filter(|goal| (goal.shard_bytes, goal.residency) == (shard_bytes, cache_state));
     applicable_goals
         .filter_map(|goal| {
             Some(GoalResult {
@@ -129,12 +129,12 @@ impl fmt::Display for Report {
             "median throughput on one core, in GB/s of data shards (10 x shard size per stripe)"
         )?;
         for operation in Operation::ALL {
-            let rows: Vec<&ThroughputResult> = self
+            let operation_results: Vec<&ThroughputResult> = self
                 .rows
                 .iter()
-                .filter(|row| row.operation == operation)
+                .filter(|result| result.operation == operation)
                 .collect();
-            write_table(formatter, operation, &rows)?;
+            write_table(formatter, operation, &operation_results)?;
         }
         if !self.goal_results.is_empty() {
             writeln!(
@@ -185,39 +185,41 @@ impl fmt::Display for Report {
 fn write_table(
     formatter: &mut fmt::Formatter<'_>,
     operation: Operation,
-    rows: &[&ThroughputResult],
+    results: &[&ThroughputResult],
 ) -> fmt::Result {
     let mut columns: Vec<(usize, Residency)> = Vec::new();
     let mut candidate_names: Vec<&str> = Vec::new();
-    for row in rows {
-        let column = (row.shard_bytes, row.residency);
+    for result in results {
+        let column = (result.shard_bytes, result.residency);
         if !columns.contains(&column) {
             columns.push(column);
         }
-        if !candidate_names.contains(&row.kernel.as_str()) {
-            candidate_names.push(&row.kernel);
+        if !candidate_names.contains(&result.kernel.as_str()) {
+            candidate_names.push(&result.kernel);
         }
     }
     write!(formatter, "\n{:<34}", operation.name())?;
-    for (shard_bytes, residency) in &columns {
+    for (shard_bytes, cache_state) in &columns {
         write!(
             formatter,
             "{:>13}",
-            format!("{} {}", format_size(*shard_bytes), residency.name())
+            format!("{} {}", format_size(*shard_bytes), cache_state.name())
         )?;
     }
     writeln!(formatter)?;
-    let find_row = |candidate_name: &str, column: &(usize, Residency)| {
-        let mut rows = rows.iter().copied();
-        rows.find(|row| row.kernel == candidate_name && (row.shard_bytes, row.residency) == *column)
+    let find_result = |candidate_name: &str, column: &(usize, Residency)| {
+        let mut results = results.iter().copied();
+        results.find(|result| {
+            result.kernel == candidate_name && (result.shard_bytes, result.residency) == *column
+        })
     };
-    let mut write_line = |row_label: &str,
+    let mut write_line = |line_label: &str,
                           candidate_name: &str,
                           cell_value: &dyn Fn(&ThroughputResult) -> Option<f64>,
                           precision: usize| {
-        write!(formatter, "  {row_label:<32}")?;
+        write!(formatter, "  {line_label:<32}")?;
         for column in &columns {
-            let value = find_row(candidate_name, column).and_then(cell_value);
+            let value = find_result(candidate_name, column).and_then(cell_value);
             write!(
                 formatter,
                 "{:>13}",
@@ -227,7 +229,12 @@ fn write_table(
         writeln!(formatter)
     };
     for candidate_name in &candidate_names {
-        write_line(candidate_name, candidate_name, &|row| Some(row.gb_per_s), 1)?;
+        write_line(
+            candidate_name,
+            candidate_name,
+            &|result| Some(result.gb_per_s),
+            1,
+        )?;
     }
     let Some(first_candidate_name) = candidate_names.first() else {
         return Ok(());
@@ -235,20 +242,20 @@ fn write_table(
     write_line(
         &format!("{first_candidate_name} / {MEMORY_BANDWIDTH_NAME}"),
         first_candidate_name,
-        &|row| row.to_bound,
+        &|result| result.to_bound,
         2,
     )?;
     write_line(
         "        / reed-solomon-erasure",
         first_candidate_name,
-        &|row| row.to_reference,
+        &|result| result.to_reference,
         2,
     )?;
-    if rows.iter().any(|row| row.to_isa_l.is_some()) {
+    if results.iter().any(|result| result.to_isa_l.is_some()) {
         write_line(
             "        / isa-l",
             first_candidate_name,
-            &|row| row.to_isa_l,
+            &|result| result.to_isa_l,
             2,
         )?;
     }

@@ -34,14 +34,17 @@ pub fn measure(
     let mut candidates = builtin_candidates();
     candidates.extend(baselines(options)?);
     let mut stripe_memory = Region::new()?;
-    let (mut rows, mut goal_results) = (Vec::new(), Vec::new());
+    let (mut results, mut goal_results) = (Vec::new(), Vec::new());
     for shard_bytes in options.shard_bytes.iter().copied() {
         report_progress(&format!("{shard_bytes}-byte shards: verifying outputs"));
         let mut stripes = stripe_memory.stripes(shard_bytes);
         encode_and_verify_candidates(&mut candidates, &mut stripes)?;
-        for residency in [Residency::Warm, Residency::Cold] {
-            report_progress(&format!("{shard_bytes}-byte shards, {}", residency.name()));
-            let stripe_count = if residency == Residency::Warm {
+        for cache_state in [Residency::Warm, Residency::Cold] {
+            report_progress(&format!(
+                "{shard_bytes}-byte shards, {}",
+                cache_state.name()
+            ));
+            let stripe_count = if cache_state == Residency::Warm {
                 1
             } else {
                 stripes.len()
@@ -51,24 +54,23 @@ pub fn measure(
                 stripes.get_mut(..stripe_count).unwrap_or_default(),
                 options,
             );
-            rows.extend(
-                samples
-                    .entries
-                    .iter()
-                    .map(|series| ThroughputResult::new(series, &samples, shard_bytes, residency)),
+            results.extend(
+                samples.entries.iter().map(|series| {
+                    ThroughputResult::new(series, &samples, shard_bytes, cache_state)
+                }),
             );
-            goal_results.extend(evaluate_goals(&samples, shard_bytes, residency));
+            goal_results.extend(evaluate_goals(&samples, shard_bytes, cache_state));
         }
     }
-    let operation_index = |row: &ThroughputResult| {
+    let operation_index = |result: &ThroughputResult| {
         Operation::ALL
             .iter()
-            .position(|operation| *operation == row.operation)
+            .position(|operation| *operation == result.operation)
     };
-    rows.sort_by_key(operation_index);
+    results.sort_by_key(operation_index);
     Ok(Report {
         machine: describe_machine(),
-        rows,
+        rows: results,
         goal_results,
     })
 }

@@ -30,12 +30,12 @@ impl ThroughputSamples {
             all_series
                 .find(|series| series.kernel == candidate_name && series.operation == operation)
         };
-        let (subject, baseline) = (find_series(subject)?, find_series(baseline)?);
+        let (subject_series, baseline_series) = (find_series(subject)?, find_series(baseline)?);
         Some(median(
-            subject
+            subject_series
                 .rates
                 .iter()
-                .zip(&baseline.rates)
+                .zip(&baseline_series.rates)
                 .map(|(rate, baseline_rate)| rate / baseline_rate)
                 .collect(),
         ))

@@ -9,7 +9,7 @@ use crate::kernel::baselines::HugePageBuffer;
 
 /// Size of the benchmark's memory. It is larger than any last-level cache that a single core can
 /// use.
-const REGION_BYTES: usize = 256 << 20;
+const STRIPE_MEMORY_BYTES: usize = 256 << 20;
 /// Space for a shard header before each shard's payload.
 const HEADROOM_BYTES: usize = 1024;
 /// Extra distance between adjacent shards, added to a multiple of 4 KiB. Without it, the 14 shards
@@ -24,7 +24,7 @@ pub(super) struct Region(HugePageBuffer);
 
 impl Region {
     pub(super) fn new() -> io::Result<Self> {
-        HugePageBuffer::new(REGION_BYTES).map(Self)
+        HugePageBuffer::new(STRIPE_MEMORY_BYTES).map(Self)
     }
 
     /// Lays out as many stripes as fit (at least one), and fills their data shards with different

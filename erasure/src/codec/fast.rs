@@ -16,7 +16,7 @@ use tenfour_types::limits::{CRC_BLOCK_BYTES, DATA_SHARDS, PARITY_SHARDS, TOTAL_S
 use crate::checksum::BlockSums;
 use crate::codec::{Codec, CodecError, RebuiltShard, SourceShard, check};
 use crate::field::PARITY_MATRIX;
-use crate::kernel::{Kernel, private_cache_bytes};
+use crate::kernel::{Kernel, l2_cache_bytes};
 use crate::plan::ReconstructionPlan;
 
 /// Minimum number of shards to rebuild for which syndrome decoding ([`Kernel::syndrome`]) is faster
@@ -38,7 +38,7 @@ impl KernelCodec {
     pub(crate) fn new(kernel: Box<dyn Kernel>) -> Self {
         Self {
             kernel,
-            non_temporal_threshold_bytes: private_cache_bytes(),
+            non_temporal_threshold_bytes: l2_cache_bytes(),
         }
     }
 
@@ -65,11 +65,11 @@ impl Codec for KernelCodec {
         if let Some(sums) = sums {
             sums.iter_mut().for_each(BlockSums::clear);
             for block_range in block_ranges(shard_bytes) {
-                let block_crcs = self
-                    .kernel
-                    .encode_block(data, parity, block_range, non_temporal);
+                let crc_per_shard =
+                    self.kernel
+                        .encode_block(data, parity, block_range, non_temporal);
                 sums.iter_mut()
-                    .zip(block_crcs)
+                    .zip(crc_per_shard)
                     .for_each(|(shard_sums, crc)| push_block_crc(shard_sums, crc));
             }
         } else {
@@ -165,7 +165,7 @@ impl Codec for KernelCodec {
             .map(|index| present_shards[index].unwrap_or_default());
         let source_payloads = sources.map(|source| source.bytes);
         for (block_index, block_range) in block_ranges(shard_bytes).enumerate() {
-            let block_crcs = self.kernel.product_block(
+            let crc_per_shard = self.kernel.product_block(
                 &source_payloads,
                 &plan.rows,
                 outputs.buffers(),
@@ -177,7 +177,7 @@ impl Codec for KernelCodec {
             };
             if let Some(corrupt_source_position) = sources
                 .iter()
-                .zip(&block_crcs)
+                .zip(&crc_per_shard)
                 .position(|pair| has_wrong_crc(&pair))
             {
                 self.kernel.fence();
@@ -189,7 +189,7 @@ impl Codec for KernelCodec {
             output_sums
                 .iter_mut()
                 .flatten()
-                .zip(&block_crcs[DATA_SHARDS..])
+                .zip(&crc_per_shard[DATA_SHARDS..])
                 .for_each(|(sums, crc)| push_block_crc(sums, *crc));
         }
         self.kernel.fence();

@@ -51,15 +51,15 @@ pub trait Codec: Send + Sync + Debug {
         sums: Option<&mut [BlockSums; TOTAL_SHARDS]>,
     ) -> Result<(), CodecError>;
 
-    /// Reconstructs missing shards. `present` must hold at least 10 of the 14 shards. Each entry of
-    /// `rebuild` is a shard index and the buffer that receives that shard. Other missing shards are
+    /// Reconstructs missing shards. `present_shards` must hold at least 10 of the 14 shards. Each entry of
+    /// `rebuild_buffers` is a shard index and the buffer that receives that shard. Other missing shards are
     /// not computed.
     ///
     /// All slices must have the same length, as in [`encode`](Codec::encode).
     fn reconstruct(
         &self,
-        present: &[Option<&[u8]>; TOTAL_SHARDS],
-        rebuild: &mut [(usize, &mut [u8])],
+        present_shards: &[Option<&[u8]>; TOTAL_SHARDS],
+        rebuild_buffers: &mut [(usize, &mut [u8])],
     ) -> Result<(), CodecError>;
 
     /// Like [`reconstruct`](Codec::reconstruct), but also verifies the ten input shards against
@@ -70,44 +70,47 @@ pub trait Codec: Send + Sync + Debug {
     /// without the corrupt shard.
     fn reconstruct_verified(
         &self,
-        present: &[Option<SourceShard<'_>>; TOTAL_SHARDS],
-        rebuild: &mut [RebuiltShard<'_>],
+        present_shards: &[Option<SourceShard<'_>>; TOTAL_SHARDS],
+        shards_to_rebuild: &mut [RebuiltShard<'_>],
     ) -> Result<(), CodecError> {
-        check::validate_reconstruct_verified(present, rebuild)?;
-        let requested_indices: Vec<usize> = rebuild.iter().map(|shard| shard.index).collect();
+        check::validate_reconstruct_verified(present_shards, shards_to_rebuild)?;
+        let requested_indices: Vec<usize> =
+            shards_to_rebuild.iter().map(|shard| shard.index).collect();
         if requested_indices.is_empty() {
             return Ok(());
         }
-        for index in
-            ReconstructionPlan::new(present.each_ref().map(Option::is_some), &requested_indices)
-                .sources
+        for index in ReconstructionPlan::new(
+            present_shards.each_ref().map(Option::is_some),
+            &requested_indices,
+        )
+        .sources
         {
-            let SourceShard { bytes, sums } = present[index].unwrap_or_default();
+            let SourceShard { bytes, sums } = present_shards[index].unwrap_or_default();
             verify_blocks(bytes, 0, sums)
                 .map_err(|BadBlock { block }| CodecError::BadShard { index, block })?;
         }
-        let mut rebuild_buffers: Vec<(usize, &mut [u8])> = rebuild
+        let mut rebuild_buffers: Vec<(usize, &mut [u8])> = shards_to_rebuild
             .iter_mut()
             .map(|shard| (shard.index, &mut *shard.bytes))
             .collect();
         self.reconstruct(
-            &present.map(|source| source.map(|source| source.bytes)),
+            &present_shards.map(|source| source.map(|source| source.bytes)),
             &mut rebuild_buffers,
         )?;
-        rebuild
+        shards_to_rebuild
             .iter_mut()
             .for_each(|shard| shard.sums = block_sums(shard.bytes));
         Ok(())
     }
 
-    /// Updates `parity` after the contents of data shard `index` change from `old` to `new`. The
+    /// Updates `parity` after the contents of data shard `data_shard_index` change from `old_data` to `new_data`. The
     /// other nine data shards are not needed. All slices must have the same length, as in
     /// [`encode`](Codec::encode).
     fn update(
         &self,
-        index: usize,
-        old: &[u8],
-        new: &[u8],
+        data_shard_index: usize,
+        old_data: &[u8],
+        new_data: &[u8],
         parity: &mut [&mut [u8]; PARITY_SHARDS],
     ) -> Result<(), CodecError>;
 }

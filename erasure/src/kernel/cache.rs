@@ -10,13 +10,13 @@ use tenfour_types::limits::{DATA_SHARDS, SHARD_ALIGN_BYTES};
 
 /// The L2 cache size to assume if the processor reports none. This size is typical of recent server
 /// cores.
-const PRIVATE_CACHE_BYTES_DEFAULT: usize = 1 << 20;
+const L2_BYTES_DEFAULT: usize = 1 << 20;
 
 /// Returns the size of a core's L2 cache. The value is detected only once, because in a virtual
 /// machine `cpuid` takes as long as encoding a small stripe.
-pub(crate) fn private_cache_bytes() -> usize {
+pub(crate) fn l2_cache_bytes() -> usize {
     static L2_BYTES: OnceLock<usize> = OnceLock::new();
-    *L2_BYTES.get_or_init(|| detect_l2_bytes().unwrap_or(PRIVATE_CACHE_BYTES_DEFAULT))
+    *L2_BYTES.get_or_init(|| detect_l2_bytes().unwrap_or(L2_BYTES_DEFAULT))
 }
 
 /// Whether the kernels should use `prefetch_far_ahead` on this CPU.

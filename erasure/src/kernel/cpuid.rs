@@ -8,12 +8,12 @@ use std::arch::x86_64::{__cpuid, __cpuid_count, _MM_HINT_T0, _mm_prefetch};
 const CACHE_PARAMETER_LEAVES: [u32; 2] = [4, 0x8000_001d];
 /// Number of subleaves to query. Each subleaf describes one cache, and no processor has more caches
 /// than this.
-const CACHE_DESCRIPTORS_MAX: u32 = 8;
+const CACHE_SUBLEAF_COUNT: u32 = 8;
 
 /// Returns the size of the unified L2 cache, or `None` if no leaf reports it.
 pub(super) fn detect_l2_bytes() -> Option<usize> {
     CACHE_PARAMETER_LEAVES.iter().find_map(|leaf| {
-        (0..CACHE_DESCRIPTORS_MAX).find_map(|subleaf| unified_l2_bytes(*leaf, subleaf))
+        (0..CACHE_SUBLEAF_COUNT).find_map(|subleaf| unified_l2_bytes(*leaf, subleaf))
     })
 }
 

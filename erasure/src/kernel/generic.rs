@@ -137,9 +137,9 @@ pub(super) unsafe fn encode<V: Vector, S: Checksum<V>, const STREAM: bool>(
     // SAFETY: guaranteed by the caller.
     unsafe {
         if (STREAM || S::NEEDS_PREFETCH) && benefits_from_far_prefetch() {
-            encode_range::<V, S, STREAM, true>(data, parity, range)
+            encode_with_prefetch_strategy::<V, S, STREAM, true>(data, parity, range)
         } else {
-            encode_range::<V, S, STREAM, false>(data, parity, range)
+            encode_with_prefetch_strategy::<V, S, STREAM, false>(data, parity, range)
         }
     }
 }
@@ -147,7 +147,12 @@ pub(super) unsafe fn encode<V: Vector, S: Checksum<V>, const STREAM: bool>(
 /// # Safety
 /// The requirements of [`encode`] apply.
 #[inline(always)]
-unsafe fn encode_range<V: Vector, S: Checksum<V>, const STREAM: bool, const FAR_PREFETCH: bool>(
+unsafe fn encode_with_prefetch_strategy<
+    V: Vector,
+    S: Checksum<V>,
+    const STREAM: bool,
+    const FAR_PREFETCH: bool,
+>(
     data: &[*const u8; DATA_SHARDS],
     parity: &[*mut u8; PARITY_SHARDS],
     range: Range<usize>,

@@ -31,7 +31,7 @@ use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS, TOTAL_SHARDS};
 use crate::checksum::crc64;
 use crate::plan::PartnerPlan;
 
-pub(crate) use cache::private_cache_bytes;
+pub(crate) use cache::l2_cache_bytes;
 
 /// Erasure coding arithmetic for one instruction set.
 ///

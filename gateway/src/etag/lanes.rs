@@ -13,7 +13,7 @@
 //!
 //! Hashing starts when a caller awaits a run, when enough runs are queued to fill all lanes, or
 //! when every open stream has a queued run. The last rule means that a lone stream is hashed
-//! without delay. A thread forms a new batch after it has hashed [`SLICE_BYTES`] of each stream.
+//! without delay. A thread forms a new batch after it has hashed [`BATCH_BYTES_PER_STREAM`] of each stream.
 //!
 //! The queue of runs needs no size limit. Its chunks live in the bounded pool of RDMA-registered
 //! memory, and each request holds only a few stripes.
@@ -33,7 +33,7 @@ use tokio::sync::oneshot;
 
 /// Bytes that a thread hashes per stream before it forms a new batch, which may include newly
 /// queued streams.
-const SLICE_BYTES: usize = 64 << 10;
+const BATCH_BYTES_PER_STREAM: usize = 64 << 10;
 const MD5_BLOCK_BYTES: usize = 64;
 /// One hashing thread is started per this many CPUs. With all its SIMD lanes in use, a thread can
 /// hash data as fast as several CPUs can write it as stripes.
@@ -397,7 +397,7 @@ impl<P: AsRef<[u8]>> PoolState<P> {
             let mut active_streams = table.take_ready_streams(self.md5_kernel.lanes());
             // Wake another thread if the remaining streams form a second batch.
             self.wake_thread_if_needed(&table);
-            MutexGuard::unlocked(&mut table, || self.hash_slice(&mut active_streams));
+            MutexGuard::unlocked(&mut table, || self.hash_batch(&mut active_streams));
             let completion_senders = table.put_back_streams(active_streams);
             if !completion_senders.is_empty() {
                 // Unlock the table before notifying, because the woken tasks lock it immediately.
@@ -411,18 +411,18 @@ impl<P: AsRef<[u8]>> PoolState<P> {
         }
     }
 
-    /// Hashes about [`SLICE_BYTES`] of each stream in the batch. Stops early if any stream's run
+    /// Hashes about [`BATCH_BYTES_PER_STREAM`] of each stream in the batch. Stops early if any stream's run
     /// ends.
-    fn hash_slice(&self, active_streams: &mut [ActiveStream<P>]) {
+    fn hash_batch(&self, active_streams: &mut [ActiveStream<P>]) {
         let started_at = Instant::now();
         let (mut total_bytes, mut bytes_per_stream) = (0, 0);
-        while bytes_per_stream < SLICE_BYTES
+        while bytes_per_stream < BATCH_BYTES_PER_STREAM
             && active_streams
                 .iter()
                 .all(|stream| !stream.run.chunks.is_empty())
         {
             let (step_bytes, step_total_bytes) =
-                self.hash_step(active_streams, SLICE_BYTES - bytes_per_stream);
+                self.hash_step(active_streams, BATCH_BYTES_PER_STREAM - bytes_per_stream);
             (total_bytes, bytes_per_stream) = (
                 total_bytes + step_total_bytes,
                 bytes_per_stream + step_bytes,

@@ -100,7 +100,7 @@ impl AsRef<[u8]> for HashInputChunk {
 pub(crate) struct EtagHasher {
     /// Running CRC-64/NVME. `None` if it is not needed, or if the MD5 threads compute it.
     crc64: Option<u64>,
-    fast_hasher: Option<Box<blake3::Hasher>>,
+    fast_etag_hasher: Option<Box<blake3::Hasher>>,
     /// `None` if no MD5 is needed.
     md5_stream: Option<lanes::Md5Stream<HashInputChunk>>,
     is_random: bool,
@@ -132,7 +132,7 @@ impl EtagFactory {
             is_encrypted,
         } = options;
         let uses_fast_etag = self.kind == EtagKind::Fast && !uses_random_etag;
-        let fast_hasher = uses_fast_etag.then(|| Box::new(new_fast_hasher(object_bytes)));
+        let fast_etag_hasher = uses_fast_etag.then(|| Box::new(new_fast_etag_hasher(object_bytes)));
         let computes_md5 = needs_md5 || !(uses_fast_etag || uses_random_etag);
         let md5_thread_computes_crc = is_encrypted && computes_md5 && !uses_fast_etag;
         let md5_stream = computes_md5.then(|| {
@@ -141,7 +141,7 @@ impl EtagFactory {
         });
         EtagHasher {
             crc64: (needs_crc64 && !md5_thread_computes_crc).then_some(0),
-            fast_hasher,
+            fast_etag_hasher,
             md5_stream,
             is_random: uses_random_etag,
             plaintext_queue: PlaintextQueue::default(),
@@ -192,7 +192,7 @@ impl EtagHasher {
         self.crc64 = self
             .crc64
             .map(|previous_crc| stripe.object_crc64(previous_crc));
-        if let Some(hasher) = &mut self.fast_hasher {
+        if let Some(hasher) = &mut self.fast_etag_hasher {
             stripe.data_block_checksums().for_each(|crc| {
                 hasher.update(&crc.to_le_bytes());
             });
@@ -203,12 +203,12 @@ impl EtagHasher {
     /// Adds the plaintext of the next package of an encrypted object. A package is the unit of
     /// encryption, like a TLS record. Waits while too many packages are queued for hashing.
     pub(crate) async fn add_plaintext(&mut self, package: PooledBuffer) -> Result<(), HashError> {
-        if self.crc64.is_some() || self.fast_hasher.is_some() {
+        if self.crc64.is_some() || self.fast_etag_hasher.is_some() {
             let package_crc = crc64(package.filled());
             self.crc64 = self.crc64.map(|previous_crc| {
                 crc64_combine(previous_crc, package_crc, package.filled().len() as u64)
             });
-            if let Some(hasher) = &mut self.fast_hasher {
+            if let Some(hasher) = &mut self.fast_etag_hasher {
                 hasher.update(&package_crc.to_le_bytes());
             }
         }
@@ -234,7 +234,9 @@ impl EtagHasher {
             .map(|stream| stream.finish().ok_or(HashError))
             .transpose()?;
         let (md5, crc64) = stream_digests.map_or((None, None), |(md5, crc64)| (Some(md5), crc64));
-        let fast_etag = self.fast_hasher.map(|hasher| finalize_fast_etag(&hasher));
+        let fast_etag = self
+            .fast_etag_hasher
+            .map(|hasher| finalize_fast_etag(&hasher));
         let etag = self
             .is_random
             .then(random_etag)
@@ -256,17 +258,17 @@ fn random_etag() -> ETag {
     }
 }
 
-fn new_fast_hasher(object_bytes: u64) -> blake3::Hasher {
+fn new_fast_etag_hasher(object_bytes: u64) -> blake3::Hasher {
     let mut hasher = blake3::Hasher::new_derive_key(FAST_ETAG_CONTEXT);
     hasher.update(&object_bytes.to_le_bytes());
     hasher
 }
 
 fn finalize_fast_etag(hasher: &blake3::Hasher) -> ETag {
-    let mut digest = [0; 16];
-    hasher.finalize_xof().fill(&mut digest);
+    let mut etag_bytes = [0; 16];
+    hasher.finalize_xof().fill(&mut etag_bytes);
     ETag {
-        md5: digest,
+        md5: etag_bytes,
         parts: Some(1),
     }
 }
@@ -274,7 +276,7 @@ fn finalize_fast_etag(hasher: &blake3::Hasher) -> ETag {
 /// Computes the fast ETag of at most one stripe of data. Data shards are zero-padded, as they are
 /// when stored.
 fn fast_etag_of_bytes(bytes: &[u8]) -> ETag {
-    let mut hasher = new_fast_hasher(bytes.len() as u64);
+    let mut hasher = new_fast_etag_hasher(bytes.len() as u64);
     if let Some(geometry) = StripeGeometry::new(bytes.len()) {
         for shard_index in 0..DATA_SHARDS {
             let mut padded_shard = bytes

@@ -48,7 +48,7 @@ impl PlaintextQueue {
             let max_pending_runs = (PENDING_RUNS_TOTAL / submitter.0.open_stream_count())
                 .max(PENDING_RUNS_PER_REQUEST);
             if self.pending_runs.len() > max_pending_runs {
-                self.wait_for_pending(max_pending_runs / 2).await?;
+                self.wait_for_pending_runs(max_pending_runs / 2).await?;
             }
         }
         Ok(())
@@ -59,7 +59,7 @@ impl PlaintextQueue {
         if !self.current_run.is_empty() {
             self.submit_run(submitter);
         }
-        self.wait_for_pending(0).await
+        self.wait_for_pending_runs(0).await
     }
 
     fn submit_run(&mut self, submitter: &StripeSubmitter) {
@@ -73,7 +73,7 @@ impl PlaintextQueue {
 
     /// Waits until at most `max_pending_runs` runs are pending. Runs are hashed in order, so it is
     /// enough to await the last of the excess runs.
-    async fn wait_for_pending(&mut self, max_pending_runs: usize) -> Result<(), HashError> {
+    async fn wait_for_pending_runs(&mut self, max_pending_runs: usize) -> Result<(), HashError> {
         let Some(last_excess_run) = self
             .pending_runs
             .drain(..self.pending_runs.len().saturating_sub(max_pending_runs))

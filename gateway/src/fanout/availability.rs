@@ -113,17 +113,17 @@ impl<'a> UnavailableDisks<'a> {
     /// Otherwise a brief slowdown could weaken a stripe for a long time. Repair could not restore
     /// the stripe's tolerance while the disks that are assigned to its shards are full.
     pub(super) fn min_tolerance(&self) -> Tolerance {
-        let mut disk_counts = self.count_disks_per_node(|disk| self.is_responsive(disk));
-        if disk_counts.len() < Tolerance::NODES_FOR_ANY_MIN_TOLERANCE {
+        let mut disk_counts_by_node = self.count_disks_per_node(|disk| self.is_responsive(disk));
+        if disk_counts_by_node.len() < Tolerance::NODES_FOR_ANY_MIN_TOLERANCE {
             let is_on_responsive_node = |disk| {
                 self.map
                     .node_of(disk)
-                    .is_some_and(|node| disk_counts.contains_key(&node))
+                    .is_some_and(|node| disk_counts_by_node.contains_key(&node))
             };
-            disk_counts = self.count_disks_per_node(is_on_responsive_node);
+            disk_counts_by_node = self.count_disks_per_node(is_on_responsive_node);
         }
         Tolerance::for_disks_per_node(
-            &disk_counts.into_values().collect::<Vec<_>>(),
+            &disk_counts_by_node.into_values().collect::<Vec<_>>(),
             self.map.shape(),
         )
         .required_when_full()
@@ -143,19 +143,19 @@ impl<'a> UnavailableDisks<'a> {
     /// clusters, counting stops after `NODES_FOR_ANY_MIN_TOLERANCE` nodes. Further nodes would not
     /// change the required tolerance.
     fn count_disks_per_node(&self, predicate: impl Fn(DiskId) -> bool) -> BTreeMap<NodeId, usize> {
-        let mut disk_counts: BTreeMap<NodeId, usize> = BTreeMap::new();
+        let mut disk_counts_by_node: BTreeMap<NodeId, usize> = BTreeMap::new();
         for (disk_id, disk) in &self.map.disks {
             if self.map.accepts_substitute_shards(*disk_id)
                 && !self.is_out_of_service(*disk_id)
                 && predicate(*disk_id)
             {
-                *disk_counts.entry(disk.node).or_default() += 1;
+                *disk_counts_by_node.entry(disk.node).or_default() += 1;
             }
-            if disk_counts.len() == Tolerance::NODES_FOR_ANY_MIN_TOLERANCE {
+            if disk_counts_by_node.len() == Tolerance::NODES_FOR_ANY_MIN_TOLERANCE {
                 break;
             }
         }
-        disk_counts
+        disk_counts_by_node
     }
 
     /// Whether enough nodes and disks have free space for another stripe.

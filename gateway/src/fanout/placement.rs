@@ -120,7 +120,7 @@ impl Placement {
                     &gateway_state.nodes,
                     avoids_degraded_disks,
                 );
-                let (disk_fill, max_shards_per_disk) = (
+                let (fill_levels, max_shards_per_disk) = (
                     gateway_state.nodes.disk_fill_levels(),
                     unavailable_disks.max_shards_per_disk(),
                 );
@@ -128,7 +128,7 @@ impl Placement {
                     map,
                     shape,
                     |disk| unavailable_disks.contains(disk),
-                    &disk_fill,
+                    &fill_levels,
                     max_shards_per_disk,
                     seed,
                 );
@@ -163,20 +163,20 @@ impl Placement {
         map: &ClusterMap,
         shape: Shape,
         is_unavailable: impl Fn(DiskId) -> bool,
-        disk_fill: &DiskFillLevels,
+        fill_levels: &DiskFillLevels,
         max_shards_per_disk: usize,
         seed: u64,
     ) -> Option<Self> {
         let mut best_group: Option<(PlacementGroupId, Vec<ShardIndex>, u64)> = None;
-        for attempt in 0..GROUPS_TRIED_FOR_BALANCE_MAX {
-            if attempt >= GROUPS_TRIED_FOR_HEALTH_MAX
+        for sample_index in 0..GROUPS_TRIED_FOR_BALANCE_MAX {
+            if sample_index >= GROUPS_TRIED_FOR_HEALTH_MAX
                 && best_group
                     .as_ref()
                     .is_none_or(|(_, unavailable_shards, _)| !unavailable_shards.is_empty())
             {
                 break;
             }
-            let group_id = map.choose_placement_group(seed.wrapping_add(attempt))?;
+            let group_id = map.choose_placement_group(seed.wrapping_add(sample_index))?;
             let sampled_group = map.placement_group(group_id)?;
             let unavailable_shards: Vec<_> = shape
                 .shards()
@@ -184,7 +184,7 @@ impl Placement {
                 .collect();
             let excess_fill = shape
                 .shards()
-                .map(|index| disk_fill.excess_units(sampled_group.slot(index).disk))
+                .map(|index| fill_levels.excess_units(sampled_group.slot(index).disk))
                 .sum();
             let is_ideal = unavailable_shards.is_empty() && excess_fill == 0;
             if best_group
@@ -234,7 +234,7 @@ impl Placement {
                 if is_unavailable(disk) || has_max_shards(&used_disks, disk) {
                     0
                 } else {
-                    disk_fill.free_units(disk)
+                    fill_levels.free_units(disk)
                 }
             };
             let (_, disk) = map
@@ -338,16 +338,16 @@ mod tests {
         disk_capacity: impl Fn(DiskId) -> u64,
         tracks_fill: bool,
     ) -> u64 {
-        let mut used_bytes: BTreeMap<DiskId, u64> =
+        let mut used_bytes_by_disk: BTreeMap<DiskId, u64> =
             map.disks.keys().map(|disk| (*disk, 0)).collect();
-        let mut disk_fill = DiskFillLevels::default();
+        let mut fill_levels = DiskFillLevels::default();
         for stripe_count in 0.. {
-            let is_full = |disk: DiskId| used_bytes[&disk] >= disk_capacity(disk);
+            let is_full = |disk: DiskId| used_bytes_by_disk[&disk] >= disk_capacity(disk);
             let placement = Placement::best_of_sampled_groups(
                 map,
                 Shape::FULL,
                 is_full,
-                &disk_fill,
+                &fill_levels,
                 TOTAL_SHARDS,
                 scramble_seed(stripe_count),
             )
@@ -363,13 +363,13 @@ mod tests {
             placement
                 .initial_disks
                 .iter()
-                .for_each(|disk| *used_bytes.get_mut(disk).unwrap() += 1);
+                .for_each(|disk| *used_bytes_by_disk.get_mut(disk).unwrap() += 1);
             if tracks_fill && stripe_count % 50 == 0 {
-                let disk_statuses: Vec<_> = used_bytes
+                let disk_statuses: Vec<_> = used_bytes_by_disk
                     .iter()
                     .map(|(id, used_bytes)| disk_status(*id, *used_bytes, disk_capacity(*id)))
                     .collect();
-                disk_fill = DiskFillLevels::from_statuses(disk_statuses.iter());
+                fill_levels = DiskFillLevels::from_statuses(disk_statuses.iter());
             }
         }
         unreachable!("some disk must eventually fill up")

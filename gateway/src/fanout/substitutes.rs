@@ -25,17 +25,17 @@ impl Fanout<'_> {
     /// returns its home disk. The home disk then becomes the shard's entry in
     /// `placement.initial_disks`. Returns `None` if the shard is not in the list, or if its home
     /// disk is unavailable.
-    pub(super) fn take_home_disk_retry(&mut self, index: ShardIndex) -> Option<DiskId> {
+    pub(super) fn take_home_disk_retry(&mut self, shard_index: ShardIndex) -> Option<DiskId> {
         let position = self
             .shards_to_retry_on_home_disk
             .iter()
-            .position(|shard| *shard == index)?;
+            .position(|shard| *shard == shard_index)?;
         self.shards_to_retry_on_home_disk.swap_remove(position);
-        let home_disk = self.placement.home_disks[index.get()];
+        let home_disk = self.placement.home_disks[shard_index.get()];
         if self.unavailable_disks(true).contains(home_disk) {
             return None;
         }
-        self.placement.initial_disks[index.get()] = home_disk;
+        self.placement.initial_disks[shard_index.get()] = home_disk;
         Some(home_disk)
     }
 
@@ -48,9 +48,9 @@ impl Fanout<'_> {
     ///
     /// Returns `None` if there is no such disk, or if full disks would leave the stripe below its
     /// minimum tolerance.
-    pub(super) fn choose_substitute(&self, index: ShardIndex) -> Option<DiskId> {
+    pub(super) fn choose_substitute(&self, shard_index: ShardIndex) -> Option<DiskId> {
         let nodes = &self.gateway_state.nodes;
-        let slow_or_unavailable_disks = UnavailableDisks::with_health_view(
+        let degraded_or_unavailable_disks = UnavailableDisks::with_health_view(
             self.stripe.id(),
             &self.map,
             nodes,
@@ -61,15 +61,15 @@ impl Fanout<'_> {
         let shard_attempts = self
             .attempts
             .iter()
-            .filter(|attempt| attempt.shard_index == index);
+            .filter(|attempt| attempt.shard_index == shard_index);
         let tried_disks: Vec<DiskId> = shard_attempts.map(|attempt| attempt.disk).collect();
-        let (disks_to_avoid, disk_fill, seed) = (
-            self.disks_to_spread_away_from(index, &unavailable_disks),
+        let (disks_to_avoid, fill_levels, seed) = (
+            self.disks_to_spread_away_from(shard_index, &unavailable_disks),
             nodes.disk_fill_levels(),
             rand::random(),
         );
         let mut shard_disks = self.expected_disks();
-        shard_disks[index.get()] = None;
+        shard_disks[shard_index.get()] = None;
         let max_shards_per_disk = unavailable_disks.max_shards_per_disk();
         let has_max_shards = move |disk| {
             shard_disks
@@ -79,8 +79,8 @@ impl Fanout<'_> {
                 >= max_shards_per_disk
         };
         let fallback_tiers = [
-            (&slow_or_unavailable_disks, &tried_disks[..]),
-            (&slow_or_unavailable_disks, &[]),
+            (&degraded_or_unavailable_disks, &tried_disks[..]),
+            (&degraded_or_unavailable_disks, &[]),
             (&unavailable_disks, &[]),
         ];
         fallback_tiers
@@ -96,15 +96,15 @@ impl Fanout<'_> {
                     if is_excluded(disk) || has_max_shards(disk) {
                         0
                     } else {
-                        disk_fill.free_units(disk)
+                        fill_levels.free_units(disk)
                     }
                 };
                 let (_, substitute) = self
                     .map
-                    .choose_substitutes(&disks_to_avoid, &[index], substitute_weight, seed)?
+                    .choose_substitutes(&disks_to_avoid, &[shard_index], substitute_weight, seed)?
                     .first()
                     .copied()?;
-                shard_disks[index.get()] = Some(substitute);
+                shard_disks[shard_index.get()] = Some(substitute);
                 unavailable_disks
                     .meets_min_tolerance(&shard_disks, self.stripe.shape())
                     .then_some(substitute)
@@ -114,12 +114,12 @@ impl Fanout<'_> {
     /// Returns how many of the shard's write attempts count toward `ATTEMPTS_PER_SHARD_MAX`.
     /// Attempts on full disks do not count. Their number is bounded anyway, because each full disk
     /// is tried only once.
-    pub(super) fn attempt_count(&self, index: ShardIndex) -> usize {
+    pub(super) fn attempt_count(&self, shard_index: ShardIndex) -> usize {
         let reject_reasons = self.gateway_state.nodes.rejecting_disks();
         let counts_as_attempt = |disk| reject_reasons.get(&disk) != Some(&RejectReason::Full);
         self.attempts
             .iter()
-            .filter(|attempt| attempt.shard_index == index && counts_as_attempt(attempt.disk))
+            .filter(|attempt| attempt.shard_index == shard_index && counts_as_attempt(attempt.disk))
             .count()
     }
 
@@ -128,12 +128,13 @@ impl Fanout<'_> {
     /// because it is full is not included.
     fn disks_to_spread_away_from(
         &self,
-        index: ShardIndex,
+        shard_index: ShardIndex,
         unavailable_disks: &UnavailableDisks<'_>,
     ) -> Vec<DiskId> {
-        let is_other_pending_shard =
-            |other: &ShardIndex| *other != index && self.durable_copies[other.get()].is_none();
-        let durable_disks = self.durable_copies.iter().flatten().map(|(disk, _)| *disk);
+        let is_other_pending_shard = |other: &ShardIndex| {
+            *other != shard_index && self.accepted_copies[other.get()].is_none()
+        };
+        let accepted_disks = self.accepted_copies.iter().flatten().map(|(disk, _)| *disk);
         let standby_disks = self.standby_copies.iter().flatten().map(|(disk, _)| *disk);
         let pending_attempts = self
             .attempts
@@ -144,7 +145,7 @@ impl Fanout<'_> {
             .iter()
             .copied()
             .filter(|disk| !unavailable_disks.is_full(*disk));
-        durable_disks
+        accepted_disks
             .chain(standby_disks)
             .chain(pending_attempts.map(|attempt| attempt.disk))
             .chain(failed_disks)
@@ -162,12 +163,12 @@ impl Fanout<'_> {
         for attempt in self.attempts.iter().filter(|attempt| !attempt.is_finished) {
             shard_disks[attempt.shard_index.get()] = Some(attempt.disk);
         }
-        for (expected_disk, standby_and_durable) in shard_disks
+        for (expected_disk, standby_and_accepted) in shard_disks
             .iter_mut()
-            .zip(self.standby_copies.iter().zip(&self.durable_copies))
+            .zip(self.standby_copies.iter().zip(&self.accepted_copies))
         {
-            let (standby_copy, durable_copy) = standby_and_durable;
-            *expected_disk = durable_copy
+            let (standby_copy, accepted_copy) = standby_and_accepted;
+            *expected_disk = accepted_copy
                 .as_ref()
                 .or(standby_copy.as_ref())
                 .map(|(disk, _)| *disk)
@@ -205,10 +206,10 @@ impl Fanout<'_> {
     }
 
     pub(super) fn timeout_error(&self) -> FanoutError {
-        let durable_count = self.durable_copies.iter().flatten().count();
-        let total_shards = self.stripe.shape().total_shard_count();
+        let durable_count = self.accepted_copies.iter().flatten().count();
+        let total_shard_count = self.stripe.shape().total_shard_count();
         FanoutError::Unavailable(format!(
-            "only {durable_count} of {total_shards} shards are durable, and no other disk that \
+            "only {durable_count} of {total_shard_count} shards are durable, and no other disk that \
              could store the rest is responding"
         ))
     }

@@ -54,25 +54,25 @@ impl Gather {
     /// Updates each shard's flags. `is_failed` is set if the shard has no usable holder. `is_late`
     /// is set if its next holder is not ready.
     pub(super) fn refresh_shard_flags(&mut self) {
-        for index in self.row.shards() {
-            let holder = self.next_holder(index);
-            let shard = &mut self.shard_states[index.get()];
-            shard.is_failed = holder.is_none();
-            shard.is_late |= holder.is_some_and(|(_, is_ready)| !is_ready);
+        for shard_index in self.stripe_row.shards() {
+            let holder = self.next_holder(shard_index);
+            let shard_state = &mut self.shard_states[shard_index.get()];
+            shard_state.is_failed = holder.is_none();
+            shard_state.is_late |= holder.is_some_and(|(_, is_ready)| !is_ready);
         }
     }
 
     /// Returns the next disk to fetch a shard from, and whether that disk is ready.
-    pub(super) fn next_holder(&self, index: ShardIndex) -> Option<(DiskId, bool)> {
-        if self.excluded_parity_shards.contains(&index) {
+    pub(super) fn next_holder(&self, shard_index: ShardIndex) -> Option<(DiskId, bool)> {
+        if self.excluded_parity_shards.contains(&shard_index) {
             return None;
         }
         let holder_disks = self
             .map
-            .shard_locations(&self.row, index)
-            .chain(self.home_disk_fallback(index));
+            .shard_locations(&self.stripe_row, shard_index)
+            .chain(self.home_disk_fallback(shard_index));
         holder_disks
-            .filter(|disk| !self.has_holder_failed(index, *disk))
+            .filter(|disk| !self.has_holder_failed(shard_index, *disk))
             .find_map(|disk| {
                 let node = self
                     .map
@@ -88,49 +88,51 @@ impl Gather {
     /// Returns the shard's home disk if the shard is not on the substitute disk that the stripe's
     /// metadata row names. The home disk is the one that the placement group assigns. Repair may
     /// have moved the shard there since the row was read.
-    fn home_disk_fallback(&self, index: ShardIndex) -> Option<DiskId> {
-        self.row
-            .override_for(index)
-            .filter(|substitute_disk| self.lacks_intact_shard(index, *substitute_disk))?;
-        self.map.home_disk_of(&self.row, index)
+    fn home_disk_fallback(&self, shard_index: ShardIndex) -> Option<DiskId> {
+        self.stripe_row
+            .override_for(shard_index)
+            .filter(|substitute_disk| self.lacks_intact_shard(shard_index, *substitute_disk))?;
+        self.map.home_disk_of(&self.stripe_row, shard_index)
     }
 
     /// Returns whether the disk has reported that the shard is missing or damaged.
-    fn lacks_intact_shard(&self, index: ShardIndex, disk: DiskId) -> bool {
+    fn lacks_intact_shard(&self, shard_index: ShardIndex, disk: DiskId) -> bool {
         self.failed_holders.iter().any(|failed_holder| {
-            (failed_holder.shard_index, failed_holder.disk) == (index, disk)
+            (failed_holder.shard_index, failed_holder.disk) == (shard_index, disk)
                 && failed_holder.is_permanent()
         })
     }
 
-    fn has_holder_failed(&self, index: ShardIndex, disk: DiskId) -> bool {
-        self.failed_holders
-            .iter()
-            .any(|failed_holder| (failed_holder.shard_index, failed_holder.disk) == (index, disk))
+    fn has_holder_failed(&self, shard_index: ShardIndex, disk: DiskId) -> bool {
+        self.failed_holders.iter().any(|failed_holder| {
+            (failed_holder.shard_index, failed_holder.disk) == (shard_index, disk)
+        })
     }
 
     /// Returns whether repair may have moved this shard since the stripe's row was read, or is
     /// about to move it. In that case, a "not found" response does not indicate damage.
-    fn may_have_moved(&self, index: ShardIndex) -> bool {
-        self.row.override_for(index).is_some()
+    fn may_have_moved(&self, shard_index: ShardIndex) -> bool {
+        self.stripe_row.override_for(shard_index).is_some()
             || self
                 .map
-                .placement_group(self.row.group)
-                .is_some_and(|placement_group| !placement_group.slot(index).sources.is_empty())
+                .placement_group(self.stripe_row.group)
+                .is_some_and(|placement_group| {
+                    !placement_group.slot(shard_index).sources.is_empty()
+                })
     }
 
     /// Returns whether an unavailable shard may soon be available. This requires a holder that has
     /// not reported the shard as missing or damaged, on a node that the cluster map shows as up.
-    fn may_become_available(&self, index: ShardIndex) -> bool {
-        if self.excluded_parity_shards.contains(&index) {
+    fn may_become_available(&self, shard_index: ShardIndex) -> bool {
+        if self.excluded_parity_shards.contains(&shard_index) {
             return false;
         }
         let holder_disks = self
             .map
-            .shard_locations(&self.row, index)
-            .chain(self.home_disk_fallback(index));
+            .shard_locations(&self.stripe_row, shard_index)
+            .chain(self.home_disk_fallback(shard_index));
         holder_disks
-            .filter(|disk| !self.lacks_intact_shard(index, *disk))
+            .filter(|disk| !self.lacks_intact_shard(shard_index, *disk))
             .any(|disk| {
                 let node = self
                     .map
@@ -145,7 +147,7 @@ impl Gather {
     /// too few shards can become available.
     pub(super) async fn prepare_retry(&mut self) -> bool {
         let retry_deadline =
-            (Instant::now() + RETRY_TIMEOUT.scaled()).min(self.get_or_start_deadline());
+            (Instant::now() + RETRY_TIMEOUT.scaled()).min(self.get_or_set_deadline());
         let retry_deadline = *self.retry_state.deadline.get_or_insert(retry_deadline);
         let backoff = self.retry_state.backoff;
         if backoff.is_zero() {
@@ -165,12 +167,12 @@ impl Gather {
             // readable. A rejection does not end the backoff: a busy node that is retried at once
             // would only reject the fetch again.
             let (inbox, retry_at) = (self.inbox.clone(), Instant::now() + backoff);
-            while self.next_fetches().is_none()
+            while self.try_plan_fetches().is_none()
                 && let Ok(responses) = timeout_at(retry_at, inbox.wait_and_take(1)).await
             {
                 self.handle_responses(responses).await;
             }
-            if self.next_fetches().is_some() {
+            if self.try_plan_fetches().is_some() {
                 return true;
             }
         }
@@ -221,7 +223,7 @@ impl Gather {
         let reasons: Vec<String> = ShardIndex::all()
             .filter_map(|index| Some(format!("{index}: {}", self.missing_reason(index)?)))
             .collect();
-        let stripe_id = self.row.id;
+        let stripe_id = self.stripe_row.id;
         tracing::warn!(stripe = %stripe_id, reasons = reasons.join("; "), "failed to read a stripe");
         let available_count = self
             .shard_states
@@ -234,12 +236,12 @@ impl Gather {
     }
 
     /// Explains why a shard is missing. Returns `None` if it is neither failed nor late.
-    fn missing_reason(&self, index: ShardIndex) -> Option<String> {
-        let shard = &self.shard_states[index.get()];
-        if !shard.is_failed {
-            return shard.is_late.then(|| "no response yet".to_owned());
+    fn missing_reason(&self, shard_index: ShardIndex) -> Option<String> {
+        let shard_state = &self.shard_states[shard_index.get()];
+        if !shard_state.is_failed {
+            return shard_state.is_late.then(|| "no response yet".to_owned());
         }
-        if self.excluded_parity_shards.contains(&index) {
+        if self.excluded_parity_shards.contains(&shard_index) {
             return Some(
                 "excluded because data reconstructed from this shard failed verification"
                     .to_owned(),
@@ -248,13 +250,13 @@ impl Gather {
         if let Some(FailedHolder { disk, reason, .. }) = self
             .failed_holders
             .iter()
-            .rfind(|failed_holder| failed_holder.shard_index == index)
+            .rfind(|failed_holder| failed_holder.shard_index == shard_index)
         {
             return Some(format!("disk {disk}: {reason}"));
         }
         let node = self
             .map
-            .shard_locations(&self.row, index)
+            .shard_locations(&self.stripe_row, shard_index)
             .find_map(|disk| self.map.node_of(disk));
         Some(node.map_or_else(
             || "no node holds this shard".to_owned(),
@@ -275,7 +277,7 @@ impl Gather {
         {
             increment(&self.gateway_state.counters.bad_shards);
             tracing::warn!(
-                stripe = %self.row.id,
+                stripe = %self.stripe_row.id,
                 index = %shard_index,
                 target = %disk,
                 %error,
@@ -294,8 +296,8 @@ impl Gather {
         let shard_index = failed_holder.shard_index;
         self.failed_holders.push(failed_holder);
         let holder = self.next_holder(shard_index);
-        let shard = &mut self.shard_states[shard_index.get()];
-        shard.is_failed = holder.is_none();
-        shard.is_late = holder.is_some_and(|(_, is_ready)| !is_ready);
+        let shard_state = &mut self.shard_states[shard_index.get()];
+        shard_state.is_failed = holder.is_none();
+        shard_state.is_late = holder.is_some_and(|(_, is_ready)| !is_ready);
     }
 }

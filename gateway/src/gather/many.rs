@@ -41,7 +41,7 @@ const HEDGE_DELAYS_MAX: usize = 8;
 /// Blocks to fetch from one shard.
 struct ShardFetch<'a> {
     node: NodeId,
-    row: &'a StripeRow,
+    stripe_row: &'a StripeRow,
     shard_ref: ShardRef,
     blocks: Range<usize>,
     chunks: Vec<RangeChunk>,
@@ -58,7 +58,7 @@ struct RangeChunk {
 /// could not read. Waits for pool memory, so the caller must hold none.
 pub(crate) async fn gather_many(
     gateway_state: &GatewayState,
-    memory_account: UserFlow,
+    user_flow: UserFlow,
     ranges: &[(Arc<StripeRow>, Range<usize>)],
 ) -> Vec<Option<Vec<Bytes>>> {
     let (fetches, chunk_counts) = plan_fetches(gateway_state, ranges);
@@ -75,7 +75,7 @@ pub(crate) async fn gather_many(
     if buffer_lengths.iter().sum::<usize>() <= gateway_state.memory.pool().capacity_bytes() / 2 {
         let buffers = gateway_state
             .memory
-            .take_for_user(memory_account, &buffer_lengths)
+            .take_for_user(user_flow, &buffer_lengths)
             .await
             .unwrap_or_default();
         for (request_index, (request, buffer)) in requests.iter().zip(buffers).enumerate() {
@@ -95,11 +95,11 @@ pub(crate) async fn gather_many(
                 response_data.split_to(fetch.blocks.len()),
                 fetch.blocks.start,
             );
-            let index = fetch.shard_ref.index;
+            let shard_index = fetch.shard_ref.index;
             if checksum_table.is_ok_and(|checksum_table| {
                 are_blocks_intact(
-                    fetch.row,
-                    index,
+                    fetch.stripe_row,
+                    shard_index,
                     blocks_start,
                     &block_bytes,
                     &checksum_table,
@@ -140,9 +140,8 @@ async fn collect_responses(
         if responses.len() >= expected_count {
             break;
         }
-        let remaining_responses = inbox.wait_and_take(expected_count - responses.len());
-        let wait_result =
-            timeout(gateway_state.nodes.fetch_hedge_delay(), remaining_responses).await;
+        let responses_future = inbox.wait_and_take(expected_count - responses.len());
+        let wait_result = timeout(gateway_state.nodes.fetch_hedge_delay(), responses_future).await;
         let new_responses = wait_result.unwrap_or_else(|_| inbox.take_now());
         if new_responses.is_empty() && !responses.is_empty() {
             break;
@@ -163,21 +162,22 @@ fn plan_fetches<'a>(
         gateway_state.nodes.view_for_reading(),
     );
     let plan_range = |range_index: usize| -> Option<Vec<ShardFetch<'a>>> {
-        let (row, range) = &ranges[range_index];
-        let geometry = StripeGeometry::with_shape(row.data_bytes as usize, row.shape())?;
+        let (stripe_row, range) = &ranges[range_index];
+        let geometry =
+            StripeGeometry::with_shape(stripe_row.data_bytes as usize, stripe_row.shape())?;
         let shard_ranges = needed_ranges(geometry, range.clone()).into_iter();
         let fetches = shard_ranges.enumerate().map(|(chunk_index, shard_range)| {
-            let index = shard_range.index;
-            let disk = map.shard_locations(row, index).next()?;
+            let shard_index = shard_range.shard_index;
+            let disk = map.shard_locations(stripe_row, shard_index).next()?;
             let node = map.node_of(disk)?;
             (health_view.is_ready(node, disk) && !map.is_lost(disk)).then(|| ShardFetch {
                 node,
-                row,
+                stripe_row,
                 shard_ref: ShardRef {
-                    stripe: row.id,
-                    index,
+                    stripe: stripe_row.id,
+                    index: shard_index,
                     disk,
-                    digest: row.digests[index.get()],
+                    digest: stripe_row.digests[shard_index.get()],
                 },
                 blocks: shard_range.block_range,
                 chunks: vec![RangeChunk {
@@ -226,7 +226,7 @@ fn split_into_requests<'a, 'row>(
     while let Some(first_fetch) = fetches.first() {
         let (mut data_bytes, mut response_bytes) = (0, FRAMING_BYTES_MAX);
         let fitting_fetches = fetches.iter().take_while(|fetch| {
-            let block_count = fetch.row.shard_bytes().div_ceil(CRC_BLOCK_BYTES);
+            let block_count = fetch.stripe_row.shard_bytes().div_ceil(CRC_BLOCK_BYTES);
             data_bytes += fetch.blocks.len();
             response_bytes += FRAMING_BYTES_MAX + block_count * CHECKSUM_BYTES_MAX;
             fetch.node == first_fetch.node

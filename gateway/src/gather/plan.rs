@@ -10,7 +10,7 @@ use tenfour_types::{Shape, ShardIndex};
 /// The requested bytes of one data shard.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct ShardRange {
-    pub(super) index: ShardIndex,
+    pub(super) shard_index: ShardIndex,
     /// The requested range within the shard's payload.
     pub(super) payload_range: Range<usize>,
     /// The byte range of the whole CRC blocks that cover `payload_range`. If all the shard's data
@@ -90,7 +90,7 @@ pub(super) fn needed_ranges(geometry: StripeGeometry, range: Range<usize>) -> Ve
         };
         let block_range = align_to_crc_blocks(byte_range, geometry.shard_bytes);
         Some(ShardRange {
-            index: ShardIndex::new(shard_span.shard)?,
+            shard_index: ShardIndex::new(shard_span.shard)?,
             payload_range: shard_span.within,
             block_range,
         })
@@ -130,7 +130,7 @@ pub(super) fn blocks_to_rebuild(
     shard_states: &[ShardState; TOTAL_SHARDS],
 ) -> Option<(Range<usize>, Vec<ShardIndex>)> {
     covering_range_and_shards(shard_ranges.iter().filter(|shard_range| {
-        !shard_states[shard_range.index.get()].has_received(&shard_range.block_range)
+        !shard_states[shard_range.shard_index.get()].has_received(&shard_range.block_range)
     }))
 }
 
@@ -142,7 +142,7 @@ fn covering_range_and_shards<'a>(
         let (range, shard_indexes) =
             range_and_shards.get_or_insert_with(|| (shard_range.block_range.clone(), Vec::new()));
         *range = covering_range(range, &shard_range.block_range);
-        shard_indexes.push(shard_range.index);
+        shard_indexes.push(shard_range.shard_index);
     }
     range_and_shards
 }
@@ -160,26 +160,26 @@ pub(super) fn plan_fetches(
 ) -> FetchPlan {
     let missing_ranges = || {
         shard_ranges.iter().filter(|shard_range| {
-            !shard_states[shard_range.index.get()].has_received(&shard_range.block_range)
+            !shard_states[shard_range.shard_index.get()].has_received(&shard_range.block_range)
         })
     };
     let should_request = |shard_range: &&ShardRange| {
-        !shard_states[shard_range.index.get()].is_failed_or_late()
-            && !shard_states[shard_range.index.get()].is_in_flight(&shard_range.block_range)
+        !shard_states[shard_range.shard_index.get()].is_failed_or_late()
+            && !shard_states[shard_range.shard_index.get()].is_in_flight(&shard_range.block_range)
     };
     let Some((rebuild_range, unavailable_shards)) = covering_range_and_shards(
         missing_ranges()
-            .filter(|shard_range| shard_states[shard_range.index.get()].is_failed_or_late()),
+            .filter(|shard_range| shard_states[shard_range.shard_index.get()].is_failed_or_late()),
     ) else {
         return FetchPlan::Fetch(
             missing_ranges()
                 .filter(should_request)
-                .map(|shard_range| (shard_range.index, shard_range.block_range.clone()))
+                .map(|shard_range| (shard_range.shard_index, shard_range.block_range.clone()))
                 .collect(),
         );
     };
     let missing_range_of =
-        |index: ShardIndex| missing_ranges().find(|shard_range| shard_range.index == index);
+        |index: ShardIndex| missing_ranges().find(|shard_range| shard_range.shard_index == index);
     let mut fetches = Vec::new();
     let mut rebuild_input_count = 0;
     // Prefer shards that are needed anyway. Among the others, data shards come first, because
@@ -187,15 +187,15 @@ pub(super) fn plan_fetches(
     let needed_shards = ShardIndex::all().filter(|index| missing_range_of(*index).is_some());
     let other_shards = ShardIndex::all().filter(|index| missing_range_of(*index).is_none());
     for index in needed_shards.chain(other_shards) {
-        let shard = &shard_states[index.get()];
-        if shard.has_received(&rebuild_range) {
+        let shard_state = &shard_states[index.get()];
+        if shard_state.has_received(&rebuild_range) {
             rebuild_input_count += 1;
             continue;
         }
-        if shard.is_failed_or_late() {
+        if shard_state.is_failed_or_late() {
             continue;
         }
-        let is_in_flight = shard.is_in_flight(&rebuild_range);
+        let is_in_flight = shard_state.is_in_flight(&rebuild_range);
         match missing_range_of(index) {
             _ if is_in_flight => rebuild_input_count += 1,
             Some(shard_range) if rebuild_input_count < DATA_SHARDS => {
@@ -221,12 +221,13 @@ pub(super) fn plan_fetches(
     // Fewer than ten shards are usable without the late ones, so request the late shards too and
     // wait for them.
     for index in ShardIndex::all() {
-        let shard = &shard_states[index.get()];
-        if shard.is_failed || !shard.is_late || shard.has_received(&rebuild_range) {
+        let shard_state = &shard_states[index.get()];
+        if shard_state.is_failed || !shard_state.is_late || shard_state.has_received(&rebuild_range)
+        {
             continue;
         }
         rebuild_input_count += 1;
-        if !shard.is_in_flight(&rebuild_range) {
+        if !shard_state.is_in_flight(&rebuild_range) {
             let fetch_range = missing_range_of(index).map_or_else(
                 || rebuild_range.clone(),
                 |shard_range| covering_range(&shard_range.block_range, &rebuild_range),
@@ -275,20 +276,23 @@ mod tests {
         for shape in Shape::all() {
             let shard_ranges =
                 needed_ranges(StripeGeometry::with_shape(50_000, shape).unwrap(), 0..1);
-            let mut shards = super::initial_states(shape);
+            let mut shard_states = super::initial_states(shape);
             let mut stored_shards = shape.shards();
             for index in stored_shards.by_ref().take(4) {
-                shards[index.get()].is_failed = true;
+                shard_states[index.get()].is_failed = true;
             }
-            let fetches = unwrap_fetches(plan_fetches(&shard_ranges, &shards));
+            let fetches = unwrap_fetches(plan_fetches(&shard_ranges, &shard_states));
             assert!(
                 fetches
                     .iter()
                     .map(|(index, _)| *index)
                     .eq(stored_shards.map(ShardIndex::get))
             );
-            shards[13].is_failed = true;
-            assert_eq!(plan_fetches(&shard_ranges, &shards), FetchPlan::Impossible);
+            shard_states[13].is_failed = true;
+            assert_eq!(
+                plan_fetches(&shard_ranges, &shard_states),
+                FetchPlan::Impossible
+            );
         }
     }
 
@@ -327,10 +331,10 @@ mod tests {
     #[test]
     fn lost_blocks_are_fetched_from_exactly_ten_shards() {
         let shard_ranges = shard_ranges_in_full_stripe(5..6);
-        let mut shards = initial_states();
-        shards[0].is_failed = true;
-        shards[3].is_late = true;
-        let fetches = unwrap_fetches(plan_fetches(&shard_ranges, &shards));
+        let mut shard_states = initial_states();
+        shard_states[0].is_failed = true;
+        shard_states[3].is_late = true;
+        let fetches = unwrap_fetches(plan_fetches(&shard_ranges, &shard_states));
         let shard_indexes: Vec<_> = fetches.iter().map(|(index, _)| *index).collect();
         assert_eq!(shard_indexes, [1, 2, 4, 5, 6, 7, 8, 9, 10, 11]);
         assert!(
@@ -339,58 +343,67 @@ mod tests {
                 .all(|(_, range)| *range == (0..CRC_BLOCK_BYTES))
         );
         for (index, range) in fetches {
-            shards[index].in_flight_range = Some(range);
+            shard_states[index].in_flight_range = Some(range);
         }
-        assert_eq!(unwrap_fetches(plan_fetches(&shard_ranges, &shards)), []);
-        for shard in &mut shards {
+        assert_eq!(
+            unwrap_fetches(plan_fetches(&shard_ranges, &shard_states)),
+            []
+        );
+        for shard in &mut shard_states {
             shard.received_ranges.extend(shard.in_flight_range.take());
         }
-        assert!(has_enough_shards(&shard_ranges, &shards));
+        assert!(has_enough_shards(&shard_ranges, &shard_states));
     }
 
     #[test]
     fn full_stripe_with_four_lost_shards_needs_ten_fetches() {
         let shard_ranges = shard_ranges_in_full_stripe(0..STRIPE_DATA_BYTES_MAX);
-        let mut shards = initial_states();
+        let mut shard_states = initial_states();
         for lost_index in [0, 4, 7, 12] {
-            shards[lost_index].is_failed = true;
+            shard_states[lost_index].is_failed = true;
         }
-        let fetches = unwrap_fetches(plan_fetches(&shard_ranges, &shards));
+        let fetches = unwrap_fetches(plan_fetches(&shard_ranges, &shard_states));
         assert_eq!(fetches.len(), DATA_SHARDS);
         assert!(
             fetches
                 .iter()
                 .all(|(index, range)| *range == WHOLE_SHARD_RANGE && ![0, 4, 7, 12].contains(index))
         );
-        shards[13].is_failed = true;
-        assert_eq!(plan_fetches(&shard_ranges, &shards), FetchPlan::Impossible);
+        shard_states[13].is_failed = true;
+        assert_eq!(
+            plan_fetches(&shard_ranges, &shard_states),
+            FetchPlan::Impossible
+        );
     }
 
     #[test]
     fn late_shard_is_hedged_with_one_parity_shard() {
         let shard_ranges = shard_ranges_in_full_stripe(0..STRIPE_DATA_BYTES_MAX);
-        let mut shards = initial_states();
-        for (index, shard) in shards.iter_mut().enumerate().take(DATA_SHARDS) {
+        let mut shard_states = initial_states();
+        for (index, shard) in shard_states.iter_mut().enumerate().take(DATA_SHARDS) {
             shard
                 .received_ranges
                 .extend((index != 2).then_some(WHOLE_SHARD_RANGE));
             shard.in_flight_range = (index == 2).then_some(WHOLE_SHARD_RANGE);
         }
-        assert_eq!(unwrap_fetches(plan_fetches(&shard_ranges, &shards)), []);
-        shards[2].is_late = true;
         assert_eq!(
-            unwrap_fetches(plan_fetches(&shard_ranges, &shards)),
+            unwrap_fetches(plan_fetches(&shard_ranges, &shard_states)),
+            []
+        );
+        shard_states[2].is_late = true;
+        assert_eq!(
+            unwrap_fetches(plan_fetches(&shard_ranges, &shard_states)),
             [(10, WHOLE_SHARD_RANGE)]
         );
-        shards[10].received_ranges.push(WHOLE_SHARD_RANGE);
+        shard_states[10].received_ranges.push(WHOLE_SHARD_RANGE);
         assert_eq!(
-            blocks_to_rebuild(&shard_ranges, &shards).unwrap().1,
+            blocks_to_rebuild(&shard_ranges, &shard_states).unwrap().1,
             [ShardIndex::new(2).unwrap()]
         );
-        assert!(has_enough_shards(&shard_ranges, &shards));
-        shards[2].received_ranges.push(WHOLE_SHARD_RANGE);
+        assert!(has_enough_shards(&shard_ranges, &shard_states));
+        shard_states[2].received_ranges.push(WHOLE_SHARD_RANGE);
         assert!(
-            blocks_to_rebuild(&shard_ranges, &shards).is_none(),
+            blocks_to_rebuild(&shard_ranges, &shard_states).is_none(),
             "the late shard arrived, so nothing needs rebuilding"
         );
     }
@@ -398,23 +411,26 @@ mod tests {
     #[test]
     fn late_shards_are_awaited_if_too_few_others_remain() {
         let shard_ranges = shard_ranges_in_full_stripe(0..100);
-        let mut shards = initial_states();
-        for shard in &mut shards[0..5] {
+        let mut shard_states = initial_states();
+        for shard in &mut shard_states[0..5] {
             shard.is_late = true;
         }
-        let fetches = unwrap_fetches(plan_fetches(&shard_ranges, &shards));
+        let fetches = unwrap_fetches(plan_fetches(&shard_ranges, &shard_states));
         assert_eq!(fetches.len(), TOTAL_SHARDS);
-        for shard in &mut shards {
+        for shard in &mut shard_states {
             shard.is_failed = true;
         }
-        shards[0].is_failed = false;
+        shard_states[0].is_failed = false;
         assert_ne!(
-            plan_fetches(&shard_ranges, &shards),
+            plan_fetches(&shard_ranges, &shard_states),
             FetchPlan::Impossible,
             "the needed shard may still arrive"
         );
-        shards[0].is_failed = true;
-        assert_eq!(plan_fetches(&shard_ranges, &shards), FetchPlan::Impossible);
+        shard_states[0].is_failed = true;
+        assert_eq!(
+            plan_fetches(&shard_ranges, &shard_states),
+            FetchPlan::Impossible
+        );
     }
 
     #[test]
@@ -422,13 +438,13 @@ mod tests {
         // The end of shard 2, all of shard 3 and the start of shard 4.
         let shard_ranges =
             shard_ranges_in_full_stripe(3 * SHARD_BYTES_MAX - 10..4 * SHARD_BYTES_MAX + 10);
-        let mut shards = initial_states();
+        let mut shard_states = initial_states();
         assert_eq!(
-            unwrap_fetches(plan_fetches(&shard_ranges, &shards)).len(),
+            unwrap_fetches(plan_fetches(&shard_ranges, &shard_states)).len(),
             3
         );
-        shards[4].is_failed = true;
-        let fetches = unwrap_fetches(plan_fetches(&shard_ranges, &shards));
+        shard_states[4].is_failed = true;
+        let fetches = unwrap_fetches(plan_fetches(&shard_ranges, &shard_states));
         assert_eq!(fetches.len(), DATA_SHARDS);
         assert!(
             fetches.contains(&(3, WHOLE_SHARD_RANGE))
@@ -461,7 +477,7 @@ mod tests {
             }
             let requests = unwrap_fetches(plan_fetches(&needed_shard_ranges, &shards));
             prop_assert!(requests.len() <= DATA_SHARDS && requests.iter().all(|(index, _)| !lost_shards.contains(index)));
-            let is_degraded = needed_shard_ranges.iter().any(|needed_range| lost_shards.contains(&needed_range.index.get()));
+            let is_degraded = needed_shard_ranges.iter().any(|needed_range| lost_shards.contains(&needed_range.shard_index.get()));
             prop_assert_eq!(requests.len(), if is_degraded { DATA_SHARDS } else { needed_shard_ranges.len() });
             for (index, range) in requests {
                 prop_assert!(shards[index].received_ranges.is_empty(), "a shard was requested twice");

@@ -36,7 +36,7 @@ impl Gather {
         else {
             return Ok(Some(Vec::new()));
         };
-        let shape = self.row.shape();
+        let shape = self.stripe_row.shape();
         if is_planted(Bug::LostShardIsZero) && shape != Shape::FULL {
             let zeroed_blocks = |shard_index| RebuiltBlocks {
                 shard_index,
@@ -71,7 +71,7 @@ impl Gather {
             &mut output_slices,
         )
         .map_err(|error| {
-            tracing::error!(%error, stripe = %self.row.id, "failed to reconstruct a stripe");
+            tracing::error!(%error, stripe = %self.stripe_row.id, "failed to reconstruct a stripe");
             self.unavailable_error()
         })?;
         self.gateway_state
@@ -80,7 +80,7 @@ impl Gather {
             .fetch_add(1, Ordering::Relaxed);
         let mut rebuilt_blocks = Vec::with_capacity(missing_shards.len());
         for (index, (_, bytes)) in missing_shards.into_iter().zip(output_buffers) {
-            if range.len() == self.row.shard_bytes() && !self.matches_digest(index, &bytes) {
+            if range.len() == self.stripe_row.shard_bytes() && !self.matches_digest(index, &bytes) {
                 return self.exclude_next_parity_shard(&range, index).map(|()| None);
             }
             rebuilt_blocks.push(RebuiltBlocks {
@@ -94,12 +94,12 @@ impl Gather {
 
     fn matches_digest(&self, index: ShardIndex, payload: &[u8]) -> bool {
         let digest = shard_digest(
-            self.row.id,
+            self.stripe_row.id,
             index,
             payload.len() as u32,
             &block_sums(payload),
         );
-        self.row.digests.get(index.get()) == Some(&digest) || is_planted(Bug::DigestIgnored)
+        self.stripe_row.digests.get(index.get()) == Some(&digest) || is_planted(Bug::DigestIgnored)
     }
 
     /// Handles a reconstruction that failed verification. Excludes one of the parity shards that
@@ -111,18 +111,18 @@ impl Gather {
     fn exclude_next_parity_shard(
         &mut self,
         range: &Range<usize>,
-        mismatched_index: ShardIndex,
+        mismatched_shard: ShardIndex,
     ) -> Result<(), GatherError> {
-        let last_excluded = self.excluded_parity_shards.last().copied();
+        let last_excluded_shard = self.excluded_parity_shards.last().copied();
         let mut parity_shards = ShardIndex::all()
             .skip(DATA_SHARDS)
-            .filter(|index| Some(*index) > last_excluded);
+            .filter(|index| Some(*index) > last_excluded_shard);
         let suspect_shard =
             parity_shards.find(|index| self.shard_states[index.get()].has_received(range));
-        let stripe_id = self.row.id;
+        let stripe_id = self.stripe_row.id;
         tracing::error!(
             stripe = %stripe_id,
-            index = %mismatched_index,
+            index = %mismatched_shard,
             suspect = ?suspect_shard,
             "a reconstructed shard does not match its digest; retrying the reconstruction from \
              other shards"

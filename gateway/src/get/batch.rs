@@ -135,7 +135,7 @@ impl Gateway {
 
     /// Implements [`tenfour_ops::Backend::prefetch_bodies`]. Until the client consumes the fetched data,
     /// other requests may evict it to reclaim its memory.
-    pub(crate) async fn prefetch(
+    pub(crate) async fn prefetch_many(
         &self,
         bodies: Vec<&mut Box<dyn BodyStream>>,
     ) -> Vec<Result<(), ReadError>> {
@@ -151,7 +151,7 @@ impl Gateway {
             }
         }
         if self.metadata().level() >= BATCHED_READS_LEVEL {
-            self.fetch_together(&mut readers).await;
+            self.fetch_as_batch(&mut readers).await;
         }
         let mut ordinary_reads = Vec::new();
         for (body_index, reader) in readers {
@@ -171,7 +171,7 @@ impl Gateway {
         results
     }
 
-    async fn fetch_together(&self, readers: &mut [(usize, &mut ObjectReader)]) {
+    async fn fetch_as_batch(&self, readers: &mut [(usize, &mut ObjectReader)]) {
         let (mut steps, mut ranges) = (Vec::new(), Vec::new());
         for (_, reader) in readers {
             if let Some((segment, step)) = reader.plan_single_step_read() {
@@ -179,13 +179,13 @@ impl Gateway {
                 steps.push((reader.paged_extent_for(&segment), step, reader));
             }
         }
-        let Some(memory_account) = steps.first().map(|(_, _, reader)| reader.memory_account) else {
+        let Some(user_flow) = steps.first().map(|(_, _, reader)| reader.user_flow) else {
             return;
         };
         let gateway_state = &self.state;
         let gather_future = gateway_state.counters.gather.time_future(gather_many(
             gateway_state,
-            memory_account,
+            user_flow,
             &ranges,
         ));
         let chunks_by_range = trace::with_span("read stripes", gather_future).await;

@@ -72,7 +72,7 @@ impl ObjectReader {
         let Ok(planned_stripe) = self.plan_stripe(direct_read).await else {
             return false;
         };
-        if planned_stripe.sources.iter().all(Option::is_none) {
+        if planned_stripe.chunk_sources.iter().all(Option::is_none) {
             return false;
         }
         increment(&gateway_state.counters.direct_reads);
@@ -109,7 +109,7 @@ impl ObjectReader {
         is_cached
     }
 
-    pub(super) async fn next_planned_stripe(
+    pub(super) async fn plan_next_direct_stripe(
         &mut self,
     ) -> Result<Option<Box<dyn DirectStripe>>, ReadError> {
         let Some(direct_read) = self
@@ -154,36 +154,38 @@ impl ObjectReader {
             .await;
         let health_view = gateway_state.nodes.view_for_reading();
         let find_holder = |shard_number: usize| {
-            let index = ShardIndex::new(shard_number)?;
-            map.shard_locations(stripe_row, index).find_map(|disk| {
-                let is_ready = |node: &_| health_view.is_ready(*node, disk) && !map.is_lost(disk);
-                let link = gateway_state
-                    .nodes
-                    .link_or_wake(map.node_of(disk).filter(is_ready)?)?;
-                link.query_direct_read_support();
-                let shard_ref = ShardRef {
-                    stripe: stripe_row.id,
-                    index,
-                    disk,
-                    digest: stripe_row.digests[index.get()],
-                };
-                Some((link, shard_ref))
-            })
+            let shard_index = ShardIndex::new(shard_number)?;
+            map.shard_locations(stripe_row, shard_index)
+                .find_map(|disk| {
+                    let is_ready =
+                        |node: &_| health_view.is_ready(*node, disk) && !map.is_lost(disk);
+                    let link = gateway_state
+                        .nodes
+                        .link_or_wake(map.node_of(disk).filter(is_ready)?)?;
+                    link.query_direct_read_support();
+                    let shard_ref = ShardRef {
+                        stripe: stripe_row.id,
+                        index: shard_index,
+                        disk,
+                        digest: stripe_row.digests[shard_index.get()],
+                    };
+                    Some((link, shard_ref))
+                })
         };
         let holders: Vec<_> = geometry
             .shard_ranges(stored_range)
             .map(|span| (find_holder(span.shard), span.within))
             .collect();
         let deadline = Instant::now() + gateway_state.nodes.delivery_hedge_delay();
-        let (mut chunks, mut sources) = (Vec::new(), Vec::new());
+        let (mut chunks, mut chunk_sources) = (Vec::new(), Vec::new());
         let mut offset_in_range = self.fetch_offset - direct_read.range_start;
         for (holder, payload_range) in holders {
-            let mut source = None;
+            let mut chunk_source = None;
             if let Some((link, shard_ref)) = holder
                 && let Some(direct_read_support) = link.await_direct_read_support(deadline).await
                 && direct_read.route.is_supported_by_node(&direct_read_support)
             {
-                source = Some(ChunkSource {
+                chunk_source = Some(ChunkSource {
                     link,
                     direct_read_support,
                     shard_ref,
@@ -193,27 +195,27 @@ impl ObjectReader {
             chunks.push(Chunk {
                 offset: offset_in_range,
                 bytes: payload_range.len() as u32,
-                node: source.as_ref().map(|source| source.link.node()),
+                node: chunk_source.as_ref().map(|source| source.link.node()),
             });
-            sources.push(source);
+            chunk_sources.push(chunk_source);
             offset_in_range += payload_range.len() as u64;
         }
         // Reconstructing a chunk reads the whole stripe. If several chunks cannot be delivered by
         // their nodes, it is cheaper for the gateway to read the stripe once and send all of it.
         if chunks.iter().filter(|chunk| chunk.node.is_none()).count() > 1 {
-            sources.fill_with(|| None);
+            chunk_sources.fill_with(|| None);
             chunks.iter_mut().for_each(|chunk| chunk.node = None);
         }
         Ok(PlannedStripe {
             gateway: self.gateway.clone(),
             object_version: self.object_version.clone(),
-            flow: self.memory_account,
+            user_flow: self.user_flow,
             range_start: direct_read.range_start,
             version_pin: self.version_pin.share_renewal(),
             shard_bytes: geometry.shard_bytes as u32,
             segment,
             chunks,
-            sources,
+            chunk_sources,
         })
     }
 }
@@ -230,7 +232,7 @@ struct ChunkSource {
 struct PlannedStripe {
     gateway: Gateway,
     object_version: ObjectVersion,
-    flow: UserFlow,
+    user_flow: UserFlow,
     /// Offset of the requested range in the object.
     range_start: u64,
     shard_bytes: u32,
@@ -238,7 +240,7 @@ struct PlannedStripe {
     segment: Segment,
     chunks: Vec<Chunk>,
     /// The source of each chunk, or `None` if the gateway must send that chunk itself.
-    sources: Vec<Option<ChunkSource>>,
+    chunk_sources: Vec<Option<ChunkSource>>,
 }
 
 /// A delivery, and the connection to the node that is to execute it.
@@ -269,7 +271,13 @@ impl DirectStripe for PlannedStripe {
     }
 
     fn node_connection_details(&self, chunk_index: usize) -> Option<&Arc<DirectReadSupport>> {
-        Some(&self.sources.get(chunk_index)?.as_ref()?.direct_read_support)
+        Some(
+            &self
+                .chunk_sources
+                .get(chunk_index)?
+                .as_ref()?
+                .direct_read_support,
+        )
     }
 
     async fn deliver(
@@ -280,7 +288,7 @@ impl DirectStripe for PlannedStripe {
         let (mut connection_requests, mut dc_deliveries) = (Vec::new(), Vec::new());
         let hedge_delay = self.gateway.state.nodes.delivery_hedge_delay();
         for (chunk_index, (source, destination)) in
-            self.sources.iter().zip(destinations).enumerate()
+            self.chunk_sources.iter().zip(destinations).enumerate()
         {
             let (Some(source), Some(destination)) = (source, *destination) else {
                 continue;
@@ -334,7 +342,7 @@ impl DirectStripe for PlannedStripe {
             fetch_offset: start,
             end_offset,
             key_state: KeyState::Unencrypted,
-            memory_account: self.flow,
+            user_flow: self.user_flow,
             max_step_bytes: STRIPE_DATA_BYTES_MAX,
             copy_end_offset: start,
             buffer: ReadBuffer::default(),

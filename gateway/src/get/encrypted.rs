@@ -60,7 +60,7 @@ impl EncryptedPackages {
     pub(super) fn new(
         extent: Extent,
         package_range: &PackageRange,
-        requested_bytes: usize,
+        plaintext_bytes: usize,
         ciphertext_chunks: Vec<Bytes>,
     ) -> Self {
         let PackageRange {
@@ -72,7 +72,7 @@ impl EncryptedPackages {
             extent,
             next_package_number: first_package_number,
             skip_bytes: initial_skip_bytes,
-            remaining_plaintext_bytes: requested_bytes,
+            remaining_plaintext_bytes: plaintext_bytes,
             ciphertext_chunks: ciphertext_chunks.into(),
             decryptor: None,
         }

@@ -19,7 +19,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Keeps a replaced version readable until this value is dropped, or until the gateway's lease from
 /// the metadata service ends.
 pub(super) struct MetadataPin {
-    _unpin_signal: oneshot::Sender<()>,
+    _unpin_sender: oneshot::Sender<()>,
 }
 
 impl MetadataPin {
@@ -49,9 +49,9 @@ async fn pin_until_dropped(
     else {
         return;
     };
-    let (unpin_signal, unpin_receiver) = oneshot::channel();
+    let (unpin_sender, unpin_receiver) = oneshot::channel();
     drop(pin_sender.send(MetadataPin {
-        _unpin_signal: unpin_signal,
+        _unpin_sender: unpin_sender,
     }));
     let _ = unpin_receiver.await;
     commit_with_retry(

@@ -154,7 +154,7 @@ impl VersionPin {
     /// Returns whether to look up the segments again and retry a failed fetch at `offset`. That is
     /// worthwhile only if the ticket was renewed during the read, because the data may then have
     /// moved. Also records the retry, so that the same offset is not retried twice in a row.
-    pub(super) fn should_retry_fetch(&mut self, offset: u64) -> bool {
+    pub(super) fn try_claim_fetch_retry(&mut self, offset: u64) -> bool {
         self.generation() != self.initial_generation
             && self.last_retried_fetch_offset.replace(offset) != Some(offset)
     }
@@ -237,7 +237,7 @@ async fn renew_while_current(
 ) {
     let is_handle = location.lock().handle_segments.is_some();
     let range = is_handle.then_some((0, u64::MAX));
-    let start_generation = |segments: &[Segment]| {
+    let start_next_generation = |segments: &[Segment]| {
         let mut location = location.lock();
         location.generation += 1;
         location.handle_segments = is_handle.then(BTreeMap::new);
@@ -250,7 +250,7 @@ async fn renew_while_current(
         // Boxed, so that the task of an idle handle stays small.
         match Box::pin(renew_ticket(&gateway, &object_version, range)).await {
             Ok(Some((new_ticket, segments))) => {
-                start_generation(&segments);
+                start_next_generation(&segments);
                 ticket = new_ticket;
             }
             Ok(None) => break,
@@ -260,7 +260,7 @@ async fn renew_while_current(
     if is_handle && let Some(_pin) = MetadataPin::acquire(&gateway, &object_version).await {
         // Look the segments up again: the data may have moved between the last renewal and the
         // version's replacement.
-        start_generation(&Box::pin(look_up_first_segments(&gateway, &object_version)).await);
+        start_next_generation(&Box::pin(look_up_first_segments(&gateway, &object_version)).await);
         drop(ticket);
         return std::future::pending().await;
     }

@@ -19,7 +19,7 @@ pub(super) struct PinnedObject {
     gateway: Gateway,
     object_version: ObjectVersion,
     key_state: KeyState,
-    memory_account: UserFlow,
+    user_flow: UserFlow,
     ticket_renewal: Arc<TicketRenewal>,
 }
 
@@ -39,7 +39,7 @@ impl PinnedObject {
                 KeyState::Unlocked(_) if !keeps_data_key => KeyState::Locked,
                 key_state => key_state,
             },
-            memory_account: reader.memory_account,
+            user_flow: reader.user_flow,
             ticket_renewal,
         })
     }
@@ -57,7 +57,7 @@ impl PinnedBody for PinnedObject {
             fetch_offset: start,
             end_offset,
             key_state: self.key_state.clone(),
-            memory_account: self.memory_account,
+            user_flow: self.user_flow,
             max_step_bytes: STRIPE_DATA_BYTES_MAX,
             copy_end_offset: start,
             buffer: ReadBuffer::default(),

@@ -23,7 +23,7 @@ pub(super) fn resolve_range(
     let size = view.manifest.size;
     match requested_range {
         ReadRange::Head => Ok((0, 0)),
-        ReadRange::Part(number) => part_range(view, number).ok_or(ReadError::NoSuchPart),
+        ReadRange::Part(part_number) => part_range(view, part_number).ok_or(ReadError::NoSuchPart),
         _ => requested_range
             .to_byte_range(size)
             .ok_or(ReadError::InvalidRange { size }),

@@ -37,7 +37,7 @@ impl Gateway {
         let groups = metadata.index_groups().into_iter().enumerate();
         Ok(groups
             .filter(|(group_index, _)| {
-                assigned_gateway(&live_leases, *group_index) == Some(own_lease_id)
+                assigned_gateway_lease(&live_leases, *group_index) == Some(own_lease_id)
             })
             .map(|(_, group_id)| group_id)
             .collect())
@@ -70,7 +70,7 @@ fn live_gateway_leases(status: &ClusterStatus) -> Vec<LeaseId> {
 
 /// Returns the lease of the gateway that is responsible for the metadata group at `group_index` in
 /// the list of groups.
-fn assigned_gateway(live_leases: &[LeaseId], group_index: usize) -> Option<LeaseId> {
+fn assigned_gateway_lease(live_leases: &[LeaseId], group_index: usize) -> Option<LeaseId> {
     live_leases
         .get(group_index.checked_rem(live_leases.len())?)
         .copied()
@@ -91,9 +91,9 @@ mod tests {
         };
         let live_leases = live_gateway_leases(&status);
         let assigned_leases: Vec<_> = (0..4)
-            .filter_map(|group_index| assigned_gateway(&live_leases, group_index))
+            .filter_map(|group_index| assigned_gateway_lease(&live_leases, group_index))
             .collect();
         assert_eq!(assigned_leases, [1, 3, 1, 3].map(LeaseId));
-        assert_eq!(assigned_gateway(&[], 0), None);
+        assert_eq!(assigned_gateway_lease(&[], 0), None);
     }
 }

@@ -132,7 +132,7 @@ impl Gateway {
             series_status.retention,
         );
         let pending_backup = PendingBackup {
-            number: backup_number,
+            backup_number,
             series_id,
             base_number: newest_backup.number,
             lost_disks: None,
@@ -167,7 +167,7 @@ impl Gateway {
             backup_number_out.store(backup_number, Ordering::Relaxed);
             hold::acquire(self).await?;
             let pending_backup = PendingBackup {
-                number: backup_number,
+                backup_number,
                 series_id: 0,
                 base_number: 0,
                 lost_disks: None,
@@ -197,7 +197,7 @@ impl Gateway {
             series_id => series_id,
         };
         let pending_backup = PendingBackup {
-            number: backup_number,
+            backup_number,
             series_id,
             base_number: 0,
             lost_disks: Some(lost_disks),
@@ -223,7 +223,7 @@ impl Gateway {
         max_bytes_per_second: Option<u64>,
     ) -> Result<BackupInfo, BackupError> {
         let PendingBackup {
-            number: backup_number,
+            backup_number,
             series_id,
             base_number,
             lost_disks,
@@ -313,7 +313,7 @@ impl Gateway {
 
 /// A backup that has been started.
 struct PendingBackup {
-    number: u64,
+    backup_number: u64,
     /// Id of the backup series, which is a chain of full and incremental backups. Always 0 below
     /// cluster feature level 3, which introduced incremental backups.
     series_id: u128,
@@ -364,11 +364,11 @@ impl BackupWriter<'_> {
         let (mut buffer, max_chunk_bytes) = (Vec::new(), chunk_bytes_max(self.shape));
         loop {
             let exported_data = export.next_chunk().await?;
-            let is_snapshot_exhausted = exported_data.is_none();
+            let is_end_of_snapshot = exported_data.is_none();
             let exported_data = exported_data.unwrap_or_default();
             snapshot.bytes += exported_data.len() as u64;
             buffer.extend_from_slice(&exported_data);
-            while buffer.len() >= max_chunk_bytes || (is_snapshot_exhausted && !buffer.is_empty()) {
+            while buffer.len() >= max_chunk_bytes || (is_end_of_snapshot && !buffer.is_empty()) {
                 let remaining_data = buffer.split_off(buffer.len().min(max_chunk_bytes));
                 let plaintext = std::mem::replace(&mut buffer, remaining_data);
                 let min_write_duration = self.max_bytes_per_second.map(|rate_limit| {
@@ -385,7 +385,7 @@ impl BackupWriter<'_> {
                 self.next_chunk_number += 1;
                 snapshot.chunk_count += 1;
             }
-            if is_snapshot_exhausted {
+            if is_end_of_snapshot {
                 return Ok(snapshot);
             }
         }
@@ -402,8 +402,8 @@ impl BackupWriter<'_> {
         let seal_task = tokio::task::spawn_blocking(move || sealer.seal(stripe_id, &plaintext));
         let ciphertext = seal_task.await.map_err(|error| store_error(&error))??;
         let gateway_state = &*self.gateway.state;
-        let geometry =
-            StripeGeometry::with_shape(ciphertext.len(), self.shape).ok_or(SealError::TooLong)?;
+        let geometry = StripeGeometry::with_shape(ciphertext.len(), self.shape)
+            .ok_or(SealError::ChunkTooLarge)?;
         let buffers = gateway_state
             .memory
             .take_for_gateway(&buffer_sizes(geometry))

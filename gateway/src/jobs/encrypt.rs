@@ -231,7 +231,7 @@ impl Gateway {
         let write_encryption =
             WriteEncryption::new(self, access_request, Some(encryption_request.clone())).await?;
         let encryption = write_encryption
-            .encryption()
+            .encryption_params()
             .ok_or_else(|| OpError::unexpected_response("a data key request"))?;
         let authorizer = write_encryption.wrap_authorizer(access_request);
         let authorization = self.authorize(&authorizer).await.map_err(ReadError::from)?;
@@ -247,7 +247,7 @@ impl Gateway {
             if opened_object.manifest.version != plaintext_command_id {
                 return Err(OpError::PreconditionFailed);
             }
-            let mut relay = RelaySource::new(
+            let mut relay_source = RelaySource::new(
                 Box::new(opened_object.body),
                 size,
                 checksums.iter().map(|checksum| checksum.kind).collect(),
@@ -256,10 +256,11 @@ impl Gateway {
                 .write_stripes(
                     group_id,
                     UserFlow::default(),
-                    &mut write_encryption.attach_data_key(&mut relay),
+                    &mut write_encryption.attach_data_key(&mut relay_source),
                 )
                 .await;
-            let (summary, part_data) = write_result.map_err(|error| relay.root_cause(error))?;
+            let (summary, part_data) =
+                write_result.map_err(|error| relay_source.root_cause(error))?;
             // Verify the checksums before committing. The commit frees the plaintext, which leaves
             // the encrypted data as the only copy.
             if summary.checksums != checksums {
@@ -280,7 +281,7 @@ impl Gateway {
             extents,
             stripes: stripe_rows,
         };
-        let make_command = |_: &AuthorizedBucket, _| IndexCommand::Encrypt {
+        let build_command = |_: &AuthorizedBucket, _| IndexCommand::Encrypt {
             bucket,
             key: key.clone(),
             version,
@@ -292,7 +293,7 @@ impl Gateway {
             &key,
             Some(bucket),
             stripe_tickets,
-            make_command,
+            build_command,
         )
         .await?;
         Ok(true)

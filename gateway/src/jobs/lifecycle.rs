@@ -160,7 +160,11 @@ impl LifecycleScanner {
         }
         let is_assigned = self.gateway.is_group_assigned(group_id).await?;
         if !is_assigned
-            && !stall_detector.is_stalled(&saved_progress, Instant::now(), self.takeover_timeout())
+            && !stall_detector.record_and_check_stalled(
+                &saved_progress,
+                Instant::now(),
+                self.takeover_timeout(),
+            )
         {
             return Ok(());
         }
@@ -243,7 +247,7 @@ struct StallDetector(Option<(LifecycleScanProgress, Instant)>);
 impl StallDetector {
     /// Records the scan's current `progress`, and returns whether it has been unchanged for
     /// `timeout`.
-    fn is_stalled(
+    fn record_and_check_stalled(
         &mut self,
         progress: &LifecycleScanProgress,
         now: Instant,
@@ -288,7 +292,7 @@ mod tests {
             (&advanced_progress, 1800, true),
         ] {
             assert_eq!(
-                stall_detector.is_stalled(
+                stall_detector.record_and_check_stalled(
                     progress,
                     start_time + Duration::from_secs(seconds),
                     timeout

@@ -82,9 +82,9 @@ enum RepackError {
 }
 
 /// Allows a background job any access to one bucket, as long as the bucket exists.
-pub(super) struct InternalAccess(pub(super) BucketId);
+pub(super) struct BackgroundJobAuthorizer(pub(super) BucketId);
 
-impl Authorize for InternalAccess {
+impl Authorize for BackgroundJobAuthorizer {
     fn check(&self, config: &Config) -> Result<Bucket, AccessError> {
         config
             .bucket_by_id(self.0)
@@ -156,10 +156,10 @@ impl Gateway {
     /// stripe stay in place. Returns the number of objects moved.
     pub async fn repack_group(&self, group_id: MetaGroupId) -> Result<usize, MetadataError> {
         let mut batches_by_size_class: BTreeMap<u32, Vec<RepackCandidate>> = BTreeMap::new();
-        let (mut page_marker, mut moved_count) = (None, 0);
+        let (mut page_cursor, mut moved_count) = (None, 0);
         loop {
             let started_at = Instant::now();
-            if self.is_nearly_full(MIN_FREE_DIVISOR).await? {
+            if self.is_cluster_nearly_full(MIN_FREE_DIVISOR).await? {
                 tracing::warn!(
                     group = %group_id,
                     moved = moved_count,
@@ -169,7 +169,7 @@ impl Gateway {
                 return Ok(moved_count);
             }
             let query = IndexQuery::Repackable {
-                after: page_marker,
+                after: page_cursor,
                 limit: ROWS_PER_PAGE,
                 bytes_max: SMALL_BYTES_MAX as u32,
             };
@@ -180,7 +180,7 @@ impl Gateway {
             };
             let RepackPage {
                 candidates,
-                next_cursor: next_page_marker,
+                next_cursor: next_page_cursor,
             } = page;
             for candidate in candidates {
                 // Batch objects whose sizes round up to the same power of two, so that no object is
@@ -197,17 +197,20 @@ impl Gateway {
                     moved_count += self.repack_batch(group_id, batch).await;
                 }
             }
-            if next_page_marker.is_none() {
+            if next_page_cursor.is_none() {
                 return Ok(moved_count);
             }
-            page_marker = next_page_marker;
+            page_cursor = next_page_cursor;
             sleep((started_at.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX)).await;
         }
     }
 
     /// Whether at most `1 / free_divisor` of the cluster's capacity is free. Background jobs then
     /// leave the remaining space to client writes.
-    pub(super) async fn is_nearly_full(&self, free_divisor: u64) -> Result<bool, MetadataError> {
+    pub(super) async fn is_cluster_nearly_full(
+        &self,
+        free_divisor: u64,
+    ) -> Result<bool, MetadataError> {
         match self.metadata().cluster_query(ClusterQuery::Status).await? {
             ClusterResponse::Status(status) => Ok(is_nearly_full(&status, free_divisor)),
             _ => Err(unexpected_response_error()),
@@ -261,7 +264,7 @@ impl Gateway {
         &self,
         candidate: &RepackCandidate,
     ) -> Result<SmallObject, RepackError> {
-        let authorizer = InternalAccess(candidate.bucket);
+        let authorizer = BackgroundJobAuthorizer(candidate.bucket);
         let mut opened_object = self
             .get_version(
                 &authorizer,
@@ -318,9 +321,9 @@ impl Gateway {
             batch: _batch,
             ..
         } = pack_handle.wait_until_durable().await?;
-        let authorizer = InternalAccess(candidate.bucket);
+        let authorizer = BackgroundJobAuthorizer(candidate.bucket);
         let authorization = self.authorize(&authorizer).await?;
-        let make_command = |bucket: &AuthorizedBucket, _| IndexCommand::Repack {
+        let build_command = |bucket: &AuthorizedBucket, _| IndexCommand::Repack {
             bucket: bucket.id,
             key: candidate.key.clone(),
             version: version_ref_of(candidate),
@@ -335,7 +338,7 @@ impl Gateway {
             &candidate.key,
             expected_bucket_id,
             vec![stripe_ticket],
-            make_command,
+            build_command,
         )
         .await?;
         increment(&self.counters().repacked_objects);

@@ -12,7 +12,7 @@
 //! key to re-encrypt it.
 
 use super::assignment::unexpected_response_error;
-use super::repack::InternalAccess;
+use super::repack::BackgroundJobAuthorizer;
 use crate::gateway::Gateway;
 use crate::memory::UserFlow;
 use crate::pack::SMALL_BYTES_MAX;
@@ -23,7 +23,7 @@ use std::time::Duration;
 use tenfour_encryption::DataKey;
 use tenfour_metadata_client::MetadataError;
 use tenfour_metadata_client::api::index::{
-    RestripedCopy, ShapeCounts, VersionEntry, VersionListEntry, VersionsRequest,
+    ListVersionsRequest, RestripedCopy, ShapeCounts, VersionEntry, VersionListEntry,
 };
 use tenfour_metadata_client::api::{Envelope, IndexCommand, IndexQuery, IndexResponse};
 use tenfour_ops::OpError;
@@ -247,7 +247,7 @@ impl Gateway {
                 if !self.may_restripe_to(shape).await? {
                     return Ok(pass_result);
                 }
-                let request = VersionsRequest {
+                let request = ListVersionsRequest {
                     bucket,
                     prefix: String::new(),
                     delimiter: None,
@@ -295,7 +295,7 @@ impl Gateway {
         let map = self.metadata().map();
         Ok(map.shape() == shape
             && is_cluster_stable(&map)
-            && !self.is_nearly_full(MIN_FREE_DIVISOR).await?)
+            && !self.is_cluster_nearly_full(MIN_FREE_DIVISOR).await?)
     }
 
     /// Restripes versions concurrently, and then pauses for as long as that took, so that
@@ -448,7 +448,7 @@ impl Gateway {
             },
             version_ref,
         ) = (candidate, candidate.version_ref());
-        let authorizer = InternalAccess(*bucket_id);
+        let authorizer = BackgroundJobAuthorizer(*bucket_id);
         let range = ReadRange::From(unit.offset, Some(unit.offset + unit.size));
         let mut opened_object = self
             .get_version(&authorizer, key, Some(version_ref), range)
@@ -472,8 +472,12 @@ impl Gateway {
             None => opened_object.manifest.checksums.clone(),
         };
         let checksum_kinds = checksums.iter().map(|checksum| checksum.kind).collect();
-        let relay = RelaySource::new(Box::new(opened_object.body), unit.size, checksum_kinds);
-        let mut source = RestripeSource { relay, data_key };
+        let relay_source =
+            RelaySource::new(Box::new(opened_object.body), unit.size, checksum_kinds);
+        let mut source = RestripeSource {
+            relay_source,
+            data_key,
+        };
         let write_result = self
             .write_stripes(
                 self.metadata().group_of(*bucket_id, key),
@@ -482,7 +486,7 @@ impl Gateway {
             )
             .await;
         let (summary, written_data) =
-            write_result.map_err(|error| source.relay.root_cause(error))?;
+            write_result.map_err(|error| source.relay_source.root_cause(error))?;
         // Verify the checksums before committing, because the commit frees the original data.
         if summary.checksums != checksums {
             return Err(OpError::ChecksumMismatch("checksum"));
@@ -500,7 +504,7 @@ impl Gateway {
             extents,
             stripes: stripe_rows,
         };
-        let make_command = |_: &AuthorizedBucket, _| IndexCommand::Restripe {
+        let build_command = |_: &AuthorizedBucket, _| IndexCommand::Restripe {
             bucket: *bucket_id,
             key: key.clone(),
             version: version_ref,
@@ -513,7 +517,7 @@ impl Gateway {
             key,
             Some(*bucket_id),
             stripe_tickets,
-            make_command,
+            build_command,
         )
         .await?;
         Ok(())
@@ -537,22 +541,22 @@ fn is_cluster_stable(map: &ClusterMap) -> bool {
 /// An object's data as the source of a rewrite. An encrypted object is re-encrypted with its
 /// existing data key.
 struct RestripeSource {
-    relay: RelaySource,
+    relay_source: RelaySource,
     data_key: Option<DataKey>,
 }
 
 #[async_trait::async_trait]
 impl ObjectSource for RestripeSource {
     fn size(&self) -> u64 {
-        self.relay.size()
+        self.relay_source.size()
     }
 
     async fn read(&mut self, buffer: &mut [u8]) -> Result<usize, SourceError> {
-        self.relay.read(buffer).await
+        self.relay_source.read(buffer).await
     }
 
     fn wants_crc64(&self) -> bool {
-        self.relay.wants_crc64()
+        self.relay_source.wants_crc64()
     }
 
     /// Returns true only to skip the MD5 computation. The object keeps its existing ETag.
@@ -565,6 +569,6 @@ impl ObjectSource for RestripeSource {
     }
 
     async fn finish(&mut self, digests: ComputedDigests) -> Result<BodySummary, SourceError> {
-        self.relay.finish(digests).await
+        self.relay_source.finish(digests).await
     }
 }

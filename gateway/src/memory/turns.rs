@@ -43,8 +43,8 @@ impl FairLock {
 
     /// Acquires the lock for a request that needs `bytes` of memory. The lock is held until both
     /// guards are dropped.
-    pub(super) async fn take(&self, flow: UserFlow, bytes: usize) -> [MutexGuard<'_, ()>; 2] {
-        let flow_guard = self.flow_locks[flow.0][usize::from(bytes > SMALL_BYTES_MAX)]
+    pub(super) async fn lock(&self, user_flow: UserFlow, bytes: usize) -> [MutexGuard<'_, ()>; 2] {
+        let flow_guard = self.flow_locks[user_flow.0][usize::from(bytes > SMALL_BYTES_MAX)]
             .lock()
             .await;
         [self.shared_lock.lock().await, flow_guard]
@@ -68,9 +68,9 @@ mod tests {
             ("b1", "b", large_bytes),
             ("b2", "b", large_bytes),
         ];
-        let initial_guards = fair_lock.take(UserFlow::default(), 0).await;
+        let initial_guards = fair_lock.lock(UserFlow::default(), 0).await;
         let waiters = join_all(requests.map(async |(name, user, bytes)| {
-            let _turn = fair_lock.take(UserFlow::for_account(user), bytes).await;
+            let _turn = fair_lock.lock(UserFlow::for_account(user), bytes).await;
             service_order.lock().push(name);
             tokio::task::yield_now().await;
         }));

@@ -65,7 +65,7 @@ type CreditGrant = (oneshot::Sender<Vec<Credit>>, Vec<Credit>);
 pub(crate) struct Credit {
     link: Arc<Link>,
     slot_number: u16,
-    slot_memory: Remote,
+    slot_address: Remote,
     return_to_on_drop: Option<Arc<CreditPool>>,
 }
 
@@ -129,7 +129,7 @@ impl CreditPool {
         let free_slots = slot_addresses
             .iter()
             .enumerate()
-            .map(|(slot_number, slot_memory)| (slot_number as u16, *slot_memory))
+            .map(|(slot_number, slot_address)| (slot_number as u16, *slot_address))
             .collect();
         let grants = {
             let mut table = self.table.lock();
@@ -215,7 +215,7 @@ impl CreditPool {
         self: &Arc<Self>,
         link: &Link,
         slot_number: u16,
-        slot_memory: Remote,
+        slot_address: Remote,
     ) {
         let grants = {
             let mut table = self.table.lock();
@@ -226,7 +226,7 @@ impl CreditPool {
             {
                 Some(node_credits) => node_credits
                     .free_slots
-                    .push_back((slot_number, slot_memory)),
+                    .push_back((slot_number, slot_address)),
                 None => return,
             }
             table.serve_waiters(self, vec![link.node()])
@@ -235,7 +235,7 @@ impl CreditPool {
     }
 
     /// Returns the number of free credits on all nodes.
-    pub(crate) fn free_count(&self) -> usize {
+    pub(crate) fn free_credit_count(&self) -> usize {
         self.table
             .lock()
             .credits_by_node
@@ -319,7 +319,7 @@ fn take_credits(
     nodes: &[NodeId],
     credit_pool: &Arc<CreditPool>,
 ) -> Option<Vec<Credit>> {
-    let has_enough = nodes.iter().enumerate().all(|(position, node)| {
+    let has_enough_free_slots = nodes.iter().enumerate().all(|(position, node)| {
         let earlier_occurrence_count = nodes
             .get(..position)
             .unwrap_or_default()
@@ -330,7 +330,7 @@ fn take_credits(
             .get(node)
             .is_some_and(|node_credits| node_credits.free_slots.len() > earlier_occurrence_count)
     });
-    if !has_enough {
+    if !has_enough_free_slots {
         return None;
     }
     nodes
@@ -340,11 +340,11 @@ fn take_credits(
             let ConnectionState::Connected(link) = &node_credits.connection_state else {
                 return None;
             };
-            let (slot_number, slot_memory) = node_credits.free_slots.pop_front()?;
+            let (slot_number, slot_address) = node_credits.free_slots.pop_front()?;
             Some(Credit {
                 link: link.clone(),
                 slot_number,
-                slot_memory,
+                slot_address,
                 return_to_on_drop: Some(credit_pool.clone()),
             })
         })
@@ -367,10 +367,14 @@ impl Credit {
         inbox: &Arc<Inbox<StoreResponse>>,
         tag: usize,
     ) -> Result<(), NodeError> {
-        match self
-            .link
-            .send_store(disk, self.slot_number, self.slot_memory, record, inbox, tag)
-        {
+        match self.link.send_store(
+            disk,
+            self.slot_number,
+            self.slot_address,
+            record,
+            inbox,
+            tag,
+        ) {
             // Nothing was posted, so the slot is unused, and dropping `self` returns it.
             Err(failure @ NodeError::Busy) => Err(failure),
             result => {
@@ -384,7 +388,7 @@ impl Credit {
 impl Drop for Credit {
     fn drop(&mut self) {
         if let Some(credit_pool) = self.return_to_on_drop.take() {
-            credit_pool.release_slot(&self.link, self.slot_number, self.slot_memory);
+            credit_pool.release_slot(&self.link, self.slot_number, self.slot_address);
         }
     }
 }
@@ -465,7 +469,7 @@ mod tests {
             drop(held_credits);
             assert!(poll!(&mut first_waiter).is_ready() && poll!(&mut second_waiter).is_ready());
         }
-        assert_eq!(credit_pool.free_count(), 2);
+        assert_eq!(credit_pool.free_credit_count(), 2);
 
         let _held_credits = credit_pool.acquire_all(&[NodeId(1)]).await.unwrap();
         let mut first_waiter = Box::pin(credit_pool.acquire_all(&[NodeId(1), NodeId(2)]));

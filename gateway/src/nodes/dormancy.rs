@@ -25,7 +25,7 @@ pub(super) struct Dormancy {
     state: Mutex<DormancyState>,
     wake_notify: Notify,
     /// Number of dormant or waking nodes. All nodes share this counter.
-    dormant_count: Arc<AtomicUsize>,
+    dormant_node_count: Arc<AtomicUsize>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -37,11 +37,11 @@ enum DormancyState {
 }
 
 impl Dormancy {
-    pub(super) fn new(dormant_count: &Arc<AtomicUsize>) -> Self {
+    pub(super) fn new(dormant_node_count: &Arc<AtomicUsize>) -> Self {
         Self {
             state: Mutex::new(DormancyState::Awake),
             wake_notify: Notify::new(),
-            dormant_count: Arc::clone(dormant_count),
+            dormant_node_count: Arc::clone(dormant_node_count),
         }
     }
 
@@ -49,7 +49,7 @@ impl Dormancy {
         if std::mem::replace(&mut *self.state.lock(), DormancyState::Dormant)
             == DormancyState::Awake
         {
-            self.dormant_count.fetch_add(1, Ordering::Relaxed);
+            self.dormant_node_count.fetch_add(1, Ordering::Relaxed);
         }
     }
 
@@ -59,7 +59,7 @@ impl Dormancy {
         let was_dormant: bool = std::mem::replace(&mut *self.state.lock(), DormancyState::Awake)
             != DormancyState::Awake;
         if was_dormant {
-            self.dormant_count.fetch_sub(1, Ordering::Relaxed);
+            self.dormant_node_count.fetch_sub(1, Ordering::Relaxed);
         }
         was_dormant
     }
@@ -99,8 +99,8 @@ mod tests {
 
     #[tokio::test]
     async fn node_stays_dormant_until_woken_and_connected() {
-        let dormant_count = Arc::new(AtomicUsize::new(0));
-        let dormancy = Dormancy::new(&dormant_count);
+        let dormant_node_count = Arc::new(AtomicUsize::new(0));
+        let dormancy = Dormancy::new(&dormant_node_count);
         dormancy.wake();
         assert!(
             !dormancy.is_dormant_or_waking() && poll!(pin!(dormancy.wait_until_woken())).is_ready(),
@@ -108,7 +108,7 @@ mod tests {
         );
         dormancy.mark_dormant();
         dormancy.mark_dormant();
-        assert_eq!(dormant_count.load(Ordering::Relaxed), 1);
+        assert_eq!(dormant_node_count.load(Ordering::Relaxed), 1);
         let mut wake_future = pin!(dormancy.wait_until_woken());
         assert!(
             poll!(&mut wake_future).is_pending() && !dormancy.is_slow_to_connect(Duration::ZERO)
@@ -124,6 +124,6 @@ mod tests {
         assert!(
             dormancy.mark_awake() && !dormancy.mark_awake() && !dormancy.is_dormant_or_waking()
         );
-        assert_eq!(dormant_count.load(Ordering::Relaxed), 0);
+        assert_eq!(dormant_node_count.load(Ordering::Relaxed), 0);
     }
 }

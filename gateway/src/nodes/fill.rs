@@ -32,9 +32,9 @@ const TOLERATED_EXCESS_UNITS: u64 = 2;
 /// The fill level of each disk.
 #[derive(Default)]
 pub(crate) struct DiskFillLevels {
-    free_units: HashMap<DiskId, u64>,
+    free_units_by_disk: HashMap<DiskId, u64>,
     /// For each disk that is clearly fuller than average, the fill units above the tolerated level.
-    excess_units: HashMap<DiskId, u64>,
+    excess_units_by_disk: HashMap<DiskId, u64>,
 }
 
 impl DiskFillLevels {
@@ -70,17 +70,17 @@ impl DiskFillLevels {
             )
         });
         Self {
-            free_units: used_units
+            free_units_by_disk: used_units
                 .map(|(disk, units)| (disk, (FILL_UNITS_PER_DISK - units).max(1)))
                 .collect(),
-            excess_units: excess_units.filter(|(_, excess)| *excess > 0).collect(),
+            excess_units_by_disk: excess_units.filter(|(_, excess)| *excess > 0).collect(),
         }
     }
 
     /// Returns a disk's free space in fill units. The result is at least 1, because a disk that was
     /// reported as full may have space by now. A result of 0 would exclude the disk from placement.
     pub(crate) fn free_units(&self, disk: DiskId) -> u64 {
-        self.free_units
+        self.free_units_by_disk
             .get(&disk)
             .copied()
             .unwrap_or(FILL_UNITS_PER_DISK)
@@ -88,7 +88,7 @@ impl DiskFillLevels {
 
     /// Returns the number of units by which a disk exceeds the tolerated fill level, or 0.
     pub(crate) fn excess_units(&self, disk: DiskId) -> u64 {
-        self.excess_units.get(&disk).copied().unwrap_or(0)
+        self.excess_units_by_disk.get(&disk).copied().unwrap_or(0)
     }
 }
 
@@ -99,9 +99,9 @@ pub(super) async fn refresh_fill_levels_periodically(nodes: NodeRegistry, metada
         }
         sleep(MIN_REFRESH_INTERVAL.scaled()).await;
         // Add jitter, so that gateways that started together do not query together.
-        let max_wait: Duration = MAX_REFRESH_INTERVAL - MIN_REFRESH_INTERVAL;
-        let delay: Duration = max_wait / 2 + jitter(max_wait / 2, rand::random());
-        let _ = timeout(delay.scaled(), nodes.state.disk_full_notify.notified()).await;
+        let max_extra_wait: Duration = MAX_REFRESH_INTERVAL - MIN_REFRESH_INTERVAL;
+        let extra_wait: Duration = max_extra_wait / 2 + jitter(max_extra_wait / 2, rand::random());
+        let _ = timeout(extra_wait.scaled(), nodes.state.disk_full_notify.notified()).await;
     }
 }
 

@@ -17,7 +17,7 @@ pub(crate) struct Inbox<T> {
 struct InboxState<T> {
     responses: Vec<T>,
     has_urgent_response: bool,
-    min_responses: usize,
+    min_response_count: usize,
     waker: Option<Waker>,
 }
 
@@ -26,7 +26,7 @@ impl<T> Inbox<T> {
         let state = InboxState {
             responses: Vec::new(),
             has_urgent_response: false,
-            min_responses: 1,
+            min_response_count: 1,
             waker: None,
         };
         Arc::new(Self {
@@ -51,12 +51,12 @@ impl<T> Inbox<T> {
         }
     }
 
-    /// Waits for `min_responses` responses or for one urgent response, then takes all that have
+    /// Waits for `min_response_count` responses or for one urgent response, then takes all that have
     /// arrived.
-    pub(crate) async fn wait_and_take(&self, min_responses: usize) -> Vec<T> {
+    pub(crate) async fn wait_and_take(&self, min_response_count: usize) -> Vec<T> {
         poll_fn(|context| {
             let mut state = self.state.lock();
-            state.min_responses = min_responses.max(1);
+            state.min_response_count = min_response_count.max(1);
             if state.should_wake() {
                 state.has_urgent_response = false;
                 return Poll::Ready(std::mem::take(&mut state.responses));
@@ -83,7 +83,7 @@ impl<T> Inbox<T> {
 
 impl<T> InboxState<T> {
     fn should_wake(&self) -> bool {
-        self.responses.len() >= self.min_responses
+        self.responses.len() >= self.min_response_count
             || (self.has_urgent_response && !self.responses.is_empty())
     }
 }

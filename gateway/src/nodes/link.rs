@@ -91,7 +91,7 @@ struct RequestTable {
     requests_by_id: HashMap<u32, PendingRequest>,
     deliveries_by_id: HashMap<u32, PendingDelivery>,
     last_request_id: u32,
-    lateness_tracker: OutstandingRequests,
+    outstanding_requests: OutstandingRequests,
     /// Time of the last request other than a liveness probe.
     last_used_at: Instant,
     is_probe_outstanding: bool,
@@ -154,7 +154,7 @@ impl Link {
             requests_by_id: HashMap::new(),
             deliveries_by_id: HashMap::new(),
             last_request_id: 0,
-            lateness_tracker: OutstandingRequests::new(slot_count),
+            outstanding_requests: OutstandingRequests::new(slot_count),
             last_used_at: Instant::now(),
             is_probe_outstanding: false,
             is_closed: false,
@@ -200,7 +200,7 @@ impl Link {
     /// Reports whether the node or any of its disks is late. Late means that a request has been
     /// outstanding for longer than `threshold`. Stores count only if `include_stores` is set.
     pub(super) fn lateness(&self, threshold: Duration, include_stores: bool) -> Lateness {
-        self.request_table.lock().lateness_tracker.lateness(
+        self.request_table.lock().outstanding_requests.lateness(
             threshold,
             include_stores,
             Instant::now(),
@@ -211,7 +211,7 @@ impl Link {
     pub(super) fn is_silent(&self, threshold: Duration) -> bool {
         self.request_table
             .lock()
-            .lateness_tracker
+            .outstanding_requests
             .is_silent(threshold, Instant::now())
     }
 
@@ -221,7 +221,7 @@ impl Link {
         &self,
         disk: DiskId,
         slot_number: u16,
-        slot_memory: Remote,
+        slot_address: Remote,
         record: Frozen,
         inbox: &Arc<Inbox<StoreResponse>>,
         tag: usize,
@@ -231,7 +231,7 @@ impl Link {
             let mut request_table = self.request_table.lock();
             request_table.check_not_closed()?;
             request_table
-                .lateness_tracker
+                .outstanding_requests
                 .record_request(RequestKind::Store(disk), now);
             request_table.last_used_at = now;
             let store = PendingStore {
@@ -247,7 +247,7 @@ impl Link {
         // stopped receiving.
         let post_result = self
             .connection
-            .post_write(record, slot_memory, Some(u32::from(slot_number)))
+            .post_write(record, slot_address, Some(u32::from(slot_number)))
             .now_or_never();
         let error = match post_result {
             Some(Ok(completion)) => {
@@ -269,7 +269,7 @@ impl Link {
         // reported twice.
         let mut request_table = self.request_table.lock();
         request_table
-            .lateness_tracker
+            .outstanding_requests
             .remove_request(RequestKind::Store(disk));
         if request_table.stores_by_slot.remove(&slot_number).is_some() {
             Err(error)
@@ -285,7 +285,7 @@ impl Link {
     /// `feature_level` selects the message format.
     pub(crate) fn send_fetch(
         &self,
-        shard: ShardRef,
+        shard_ref: ShardRef,
         (epoch, feature_level): (Epoch, Level),
         range: Range<usize>,
         buffer: Buffer,
@@ -300,35 +300,39 @@ impl Link {
             inbox: inbox.clone(),
             tag,
         };
-        self.send_request(RequestKind::Fetch(shard.disk), recipient, |request_id| {
-            if feature_level >= VERIFY_AT_READER_LEVEL {
-                ToNode::FetchUnverified {
-                    epoch,
-                    request_id,
-                    shard,
-                    offset,
-                    bytes,
-                    destination,
+        self.send_request(
+            RequestKind::Fetch(shard_ref.disk),
+            recipient,
+            |request_id| {
+                if feature_level >= VERIFY_AT_READER_LEVEL {
+                    ToNode::FetchUnverified {
+                        epoch,
+                        request_id,
+                        shard: shard_ref,
+                        offset,
+                        bytes,
+                        destination,
+                    }
+                } else if feature_level > Level::FIRST {
+                    ToNode::FetchAtEpoch {
+                        epoch,
+                        request_id,
+                        shard: shard_ref,
+                        offset,
+                        bytes,
+                        destination,
+                    }
+                } else {
+                    ToNode::Fetch {
+                        request_id,
+                        shard: shard_ref,
+                        offset,
+                        bytes,
+                        destination,
+                    }
                 }
-            } else if feature_level > Level::FIRST {
-                ToNode::FetchAtEpoch {
-                    epoch,
-                    request_id,
-                    shard,
-                    offset,
-                    bytes,
-                    destination,
-                }
-            } else {
-                ToNode::Fetch {
-                    request_id,
-                    shard,
-                    offset,
-                    bytes,
-                    destination,
-                }
-            }
-        })
+            },
+        )
     }
 
     /// Asks the node to write the ranges consecutively into `buffer`. Their total size must equal
@@ -410,7 +414,7 @@ impl Link {
                 return Err(NodeError::Busy);
             }
             request_table.check_not_closed()?;
-            request_table.lateness_tracker.record_request(kind, now);
+            request_table.outstanding_requests.record_request(kind, now);
             if !matches!(recipient, ResponseRecipient::Probe) {
                 request_table.last_used_at = now;
             }
@@ -444,7 +448,7 @@ impl Link {
             Some(Err(_)) => NodeError::Disconnected,
         };
         let mut request_table = self.request_table.lock();
-        request_table.lateness_tracker.remove_request(kind);
+        request_table.outstanding_requests.remove_request(kind);
         if request_table.requests_by_id.remove(&request_id).is_some() {
             Err(error)
         } else {
@@ -464,7 +468,7 @@ impl Link {
             let store = request_table.stores_by_slot.remove(&slot_number);
             if let Some(store) = &store {
                 request_table
-                    .lateness_tracker
+                    .outstanding_requests
                     .record_response(RequestKind::Store(store.disk), Instant::now());
             }
             store
@@ -492,7 +496,7 @@ impl Link {
             let pending_request = request_table.requests_by_id.remove(&request_id);
             if let Some(pending_request) = &pending_request {
                 request_table
-                    .lateness_tracker
+                    .outstanding_requests
                     .record_response(pending_request.kind, Instant::now());
             }
             pending_request
@@ -544,22 +548,25 @@ impl Link {
     /// Releases a fetch and its memory before the node has responded. This is a deliberate bug,
     /// which tests enable to check that they detect it.
     pub(crate) fn release_fetch_early(&self, inbox: &Arc<Inbox<FetchResponse>>, tag: usize) {
-        let is_matching_fetch = |pending: &mut PendingRequest| match &pending.recipient {
-            ResponseRecipient::Fetch {
-                inbox: pending_inbox,
-                tag: pending_tag,
-                ..
-            } => Arc::ptr_eq(pending_inbox, inbox) && *pending_tag == tag,
-            _ => false,
-        };
+        let is_matching_fetch =
+            |pending_request: &mut PendingRequest| match &pending_request.recipient {
+                ResponseRecipient::Fetch {
+                    inbox: pending_inbox,
+                    tag: pending_tag,
+                    ..
+                } => Arc::ptr_eq(pending_inbox, inbox) && *pending_tag == tag,
+                _ => false,
+            };
         let mut request_table = self.request_table.lock();
         let removed_requests: Vec<_> = request_table
             .requests_by_id
             .extract_if(|_, pending| is_matching_fetch(pending))
             .collect();
-        removed_requests
-            .iter()
-            .for_each(|(_, pending)| request_table.lateness_tracker.remove_request(pending.kind));
+        removed_requests.iter().for_each(|(_, pending)| {
+            request_table
+                .outstanding_requests
+                .remove_request(pending.kind);
+        });
         drop(request_table);
         drop(removed_requests);
     }

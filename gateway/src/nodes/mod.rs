@@ -83,7 +83,7 @@ pub(crate) struct HealthView(Arc<HealthSnapshot>);
 /// All lists are sorted by id.
 #[derive(Default)]
 struct HealthSnapshot {
-    connected_nodes: Vec<NodeId>,
+    connected_or_dormant_nodes: Vec<NodeId>,
     /// Nodes whose responses are overdue.
     late_nodes: Vec<NodeId>,
     /// Disks whose responses are overdue, even if their nodes respond to other requests.
@@ -102,23 +102,26 @@ impl HealthView {
         let snapshot: &HealthSnapshot = &self.0;
         let is_late = snapshot.late_nodes.binary_search(&node).is_ok()
             || snapshot.late_disks.binary_search(&disk).is_ok();
-        let max_slow_nodes = PARITY_SHARDS.max(snapshot.connected_nodes.len() / 3);
+        let max_slow_node_count = PARITY_SHARDS.max(snapshot.connected_or_dormant_nodes.len() / 3);
         self.is_connected_or_dormant(node)
-            && (!is_late || snapshot.slow_node_count > max_slow_nodes)
+            && (!is_late || snapshot.slow_node_count > max_slow_node_count)
     }
 
     /// Returns a view in which nodes `0..node_count` are connected.
     #[cfg(test)]
     pub(crate) fn all_connected(node_count: u32) -> Self {
         Self(Arc::new(HealthSnapshot {
-            connected_nodes: (0..node_count).map(NodeId).collect(),
+            connected_or_dormant_nodes: (0..node_count).map(NodeId).collect(),
             ..HealthSnapshot::default()
         }))
     }
 
     /// Whether the node is connected or dormant, even if it is late.
     pub(crate) fn is_connected_or_dormant(&self, node: NodeId) -> bool {
-        self.0.connected_nodes.binary_search(&node).is_ok()
+        self.0
+            .connected_or_dormant_nodes
+            .binary_search(&node)
+            .is_ok()
     }
 }
 
@@ -137,7 +140,7 @@ pub(crate) struct NodesState {
     credit_pool: Arc<CreditPool>,
     peers: RwLock<HashMap<NodeId, Arc<Peer>>>,
     /// Number of dormant or waking nodes.
-    dormant_count: Arc<AtomicUsize>,
+    dormant_node_count: Arc<AtomicUsize>,
     /// The cached health views for writes (index 0) and reads (index 1), each with the time at
     /// which it was computed.
     cached_views: [Mutex<Option<(Instant, HealthView)>>; 2],
@@ -160,7 +163,7 @@ impl NodesState {
             domain,
             credit_pool: Arc::new(CreditPool::default()),
             peers: RwLock::default(),
-            dormant_count: Arc::default(),
+            dormant_node_count: Arc::default(),
             cached_views: Default::default(),
             rejections: RecentRejections::default(),
             disk_fill_levels: ArcSwap::default(),
@@ -250,7 +253,7 @@ impl NodeRegistry {
     }
 
     fn start_waking(&self, map: &ClusterMap, stripe_row: &StripeRow) -> Vec<Arc<Peer>> {
-        if self.state.dormant_count.load(Ordering::Relaxed) == 0 {
+        if self.state.dormant_node_count.load(Ordering::Relaxed) == 0 {
             return Vec::new();
         }
         let shard_disks =
@@ -297,7 +300,7 @@ impl NodeRegistry {
     /// unanswered request is also sent to another node.
     pub(crate) fn view_for_writing(&self) -> HealthView {
         let late_threshold: Duration = 2 * self.store_hedge_delay().max(self.fetch_hedge_delay());
-        self.cached_view(0, || self.compute_view(late_threshold, true))
+        self.get_or_compute_view(0, || self.compute_view(late_threshold, true))
     }
 
     /// Returns the health view for choosing a substitute disk when a shard write fails or is
@@ -309,10 +312,10 @@ impl NodeRegistry {
 
     /// Returns the health view for reads.
     pub(crate) fn view_for_reading(&self) -> HealthView {
-        self.cached_view(1, || self.compute_view(2 * self.fetch_hedge_delay(), false))
+        self.get_or_compute_view(1, || self.compute_view(2 * self.fetch_hedge_delay(), false))
     }
 
-    fn cached_view(
+    fn get_or_compute_view(
         &self,
         cache_index: usize,
         compute_view: impl FnOnce() -> HealthView,
@@ -341,14 +344,14 @@ impl NodeRegistry {
             let Some(link) = peer.link() else {
                 if peer.dormancy().is_dormant_or_waking() {
                     let is_late: bool = peer.dormancy().is_slow_to_connect(late_threshold);
-                    snapshot.connected_nodes.push(*node);
+                    snapshot.connected_or_dormant_nodes.push(*node);
                     snapshot.late_nodes.extend(is_late.then_some(*node));
                     snapshot.slow_node_count += usize::from(is_late);
                 }
                 continue;
             };
             let lateness = link.lateness(late_threshold, include_stores);
-            snapshot.connected_nodes.push(*node);
+            snapshot.connected_or_dormant_nodes.push(*node);
             snapshot.slow_node_count +=
                 usize::from(lateness.is_node_late || !lateness.late_disks.is_empty());
             snapshot
@@ -356,7 +359,7 @@ impl NodeRegistry {
                 .extend(lateness.is_node_late.then_some(*node));
             snapshot.late_disks.extend(lateness.late_disks);
         }
-        snapshot.connected_nodes.sort_unstable();
+        snapshot.connected_or_dormant_nodes.sort_unstable();
         snapshot.late_nodes.sort_unstable();
         snapshot.late_disks.sort_unstable();
         HealthView(Arc::new(snapshot))
@@ -481,11 +484,11 @@ mod tests {
 
     #[test]
     fn late_nodes_are_avoided_unless_too_many_are_late() {
-        let avoids_late_node = |node_count: u32, late_count: u32| {
+        let avoids_late_node = |node_count: u32, late_node_count: u32| {
             let snapshot = HealthSnapshot {
-                connected_nodes: (0..node_count).map(NodeId).collect(),
-                late_nodes: (0..late_count).map(NodeId).collect(),
-                slow_node_count: late_count as usize,
+                connected_or_dormant_nodes: (0..node_count).map(NodeId).collect(),
+                late_nodes: (0..late_node_count).map(NodeId).collect(),
+                slow_node_count: late_node_count as usize,
                 ..HealthSnapshot::default()
             };
             let view = HealthView(Arc::new(snapshot));

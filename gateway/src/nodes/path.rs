@@ -81,8 +81,8 @@ pub(super) struct NodeConnection {
 pub(super) struct EndpointSelector {
     node_id: NodeId,
     /// Offset that selects which of several endpoints of the same provider is preferred.
-    endpoint_rotation: usize,
-    failure_ttl: Duration,
+    endpoint_offset: usize,
+    failure_retention: Duration,
     /// Endpoints that failed, with the time and reason.
     failed_endpoints: Vec<(Endpoint, Instant, String)>,
     /// The endpoint of the most recent established connection that broke.
@@ -102,11 +102,15 @@ struct BrokenEndpoint {
 }
 
 impl EndpointSelector {
-    pub(super) fn new(node_id: NodeId, endpoint_rotation: usize, failure_ttl: Duration) -> Self {
+    pub(super) fn new(
+        node_id: NodeId,
+        endpoint_offset: usize,
+        failure_retention: Duration,
+    ) -> Self {
         Self {
             node_id,
-            endpoint_rotation,
-            failure_ttl,
+            endpoint_offset,
+            failure_retention,
             failed_endpoints: Vec::new(),
             last_broken_endpoint: None,
             logged_endpoint: None,
@@ -122,7 +126,7 @@ impl EndpointSelector {
         hello: &Hello,
     ) -> Result<NodeConnection, NodeConnectError> {
         let usable_endpoints =
-            domain.candidate_endpoints(advertised_endpoints, self.endpoint_rotation);
+            domain.candidate_endpoints(advertised_endpoints, self.endpoint_offset);
         self.failed_endpoints
             .retain(|(endpoint, ..)| usable_endpoints.contains(endpoint));
         let ordered_endpoints = self.order_by_preference(&usable_endpoints);
@@ -198,7 +202,7 @@ impl EndpointSelector {
     fn recently_broken_endpoint(&self) -> Option<&BrokenEndpoint> {
         self.last_broken_endpoint
             .as_ref()
-            .filter(|broken_endpoint| broken_endpoint.broken_at.elapsed() < self.failure_ttl)
+            .filter(|broken_endpoint| broken_endpoint.broken_at.elapsed() < self.failure_retention)
     }
 
     /// Tries to connect over an endpoint that ranks higher than `current_endpoint`.
@@ -210,7 +214,7 @@ impl EndpointSelector {
         hello: &Hello,
     ) -> Option<NodeConnection> {
         let usable_endpoints =
-            domain.candidate_endpoints(advertised_endpoints, self.endpoint_rotation);
+            domain.candidate_endpoints(advertised_endpoints, self.endpoint_offset);
         let current_index = usable_endpoints
             .iter()
             .position(|endpoint| endpoint == current_endpoint)
@@ -242,7 +246,7 @@ impl EndpointSelector {
         );
         self.log_endpoint_if_changed(
             &connection.endpoint,
-            &domain.candidate_endpoints(advertised_endpoints, self.endpoint_rotation),
+            &domain.candidate_endpoints(advertised_endpoints, self.endpoint_offset),
         );
         Some(connection)
     }
@@ -273,7 +277,7 @@ impl EndpointSelector {
         domain: &Domain,
     ) -> Vec<Endpoint> {
         let mut usable_endpoints =
-            domain.candidate_endpoints(advertised_endpoints, self.endpoint_rotation);
+            domain.candidate_endpoints(advertised_endpoints, self.endpoint_offset);
         usable_endpoints.retain(|endpoint| {
             endpoint.provider() == current_endpoint.provider() && endpoint != current_endpoint
         });
@@ -281,10 +285,10 @@ impl EndpointSelector {
     }
 
     /// Opens a second connection to `current_endpoint`. Returns the connection only if the node
-    /// grants more than `slot_count` staging slots on it.
+    /// grants more than `current_slot_count` staging slots on it.
     pub(super) async fn connect_with_more_slots(
         current_endpoint: &Endpoint,
-        slot_count: usize,
+        current_slot_count: usize,
         domain: &Domain,
         hello: &Hello,
     ) -> Option<NodeConnection> {
@@ -295,7 +299,7 @@ impl EndpointSelector {
         let new_connection = finish_handshake(connection, current_endpoint, hello)
             .await
             .ok()?;
-        if new_connection.staging_slots.len() > slot_count {
+        if new_connection.staging_slots.len() > current_slot_count {
             return Some(new_connection);
         }
         new_connection.connection.close().await;
@@ -335,7 +339,7 @@ impl EndpointSelector {
         domain: &Domain,
     ) -> bool {
         domain
-            .candidate_endpoints(advertised_endpoints, self.endpoint_rotation)
+            .candidate_endpoints(advertised_endpoints, self.endpoint_offset)
             .first()
             .is_some_and(|best_endpoint| best_endpoint != current_endpoint)
     }
@@ -380,7 +384,7 @@ impl EndpointSelector {
         self.failed_endpoints
             .iter()
             .any(|(failed_endpoint, failed_at, _)| {
-                failed_endpoint == endpoint && failed_at.elapsed() < self.failure_ttl
+                failed_endpoint == endpoint && failed_at.elapsed() < self.failure_retention
             })
     }
 
@@ -407,7 +411,7 @@ impl EndpointSelector {
         let preferred_endpoints = usable_endpoints
             .iter()
             .take_while(|candidate| *candidate != endpoint);
-        let reasons: Vec<String> = preferred_endpoints
+        let failure_reasons: Vec<String> = preferred_endpoints
             .filter_map(|endpoint| {
                 self.failed_endpoints
                     .iter()
@@ -415,13 +419,13 @@ impl EndpointSelector {
             })
             .map(|(endpoint, _, reason)| format!("{endpoint}: {reason}"))
             .collect();
-        if reasons.is_empty() {
+        if failure_reasons.is_empty() {
             tracing::info!(node = %self.node_id, %endpoint, "connected to the node");
         } else {
             tracing::warn!(
                 node = %self.node_id,
                 %endpoint,
-                failed_endpoints = reasons.join("; "),
+                failed_endpoints = failure_reasons.join("; "),
                 "connected over a fallback endpoint"
             );
         }

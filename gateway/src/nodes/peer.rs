@@ -64,7 +64,7 @@ impl Peer {
             node_id,
             map_entry: Mutex::new(map_entry.clone()),
             link: Mutex::new(None),
-            dormancy: Arc::new(Dormancy::new(&nodes_state.dormant_count)),
+            dormancy: Arc::new(Dormancy::new(&nodes_state.dormant_node_count)),
             task: Mutex::new(None),
         });
         if starts_dormant {
@@ -364,10 +364,10 @@ async fn make_dormant_when_unused(
     }
 }
 
-/// Whether to request more staging slots at the poll numbered `poll_count`, counting from 1. The
+/// Whether to request more staging slots at the poll numbered `poll_number`, counting from 1. The
 /// gap between requests doubles until it reaches `SLOT_REQUEST_BACKOFF_MAX` polls.
-fn should_request_slots(poll_count: u64) -> bool {
-    poll_count.is_power_of_two() || poll_count.is_multiple_of(SLOT_REQUEST_BACKOFF_MAX)
+fn should_request_slots(poll_number: u64) -> bool {
+    poll_number.is_power_of_two() || poll_number.is_multiple_of(SLOT_REQUEST_BACKOFF_MAX)
 }
 
 /// Returns once the node has been silent for `node_down_timeout` and has not responded to a probe.
@@ -429,10 +429,10 @@ async fn receive_messages(
             Ok(FromNode::Stored {
                 slot_index,
                 result,
-                next_grant: next_slot_memory,
+                next_grant: next_slot_address,
             }) => {
                 let latency = link.complete_store(slot_index, result);
-                credit_pool.release_slot(&link, slot_index, next_slot_memory);
+                credit_pool.release_slot(&link, slot_index, next_slot_address);
                 latency
             }
             Ok(
@@ -551,7 +551,7 @@ mod tests {
             domain("gateway", &key),
             mpsc::channel(1).0,
         ));
-        let dormant_count = || nodes_state.dormant_count.load(Ordering::Relaxed);
+        let dormant_node_count = || nodes_state.dormant_node_count.load(Ordering::Relaxed);
         let reachable_peer =
             Peer::start(NodeId(1), &start_mock_node(&key).await, &nodes_state, true);
         let unreachable_peer = Peer::start(
@@ -562,7 +562,7 @@ mod tests {
         );
         assert_eq!(
             (
-                dormant_count(),
+                dormant_node_count(),
                 reachable_peer.link().is_none(),
                 unreachable_peer.link().is_none()
             ),
@@ -589,7 +589,7 @@ mod tests {
             "an unreachable node must grant no slots"
         );
         assert!(unreachable_peer.link().is_none());
-        while dormant_count() > 0 {
+        while dormant_node_count() > 0 {
             sleep(Duration::from_millis(1)).await;
         }
 

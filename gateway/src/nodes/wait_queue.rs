@@ -11,7 +11,7 @@ use tenfour_types::NodeId;
 
 pub(super) struct WaitQueue<T> {
     last_ticket: u64,
-    entries: HashMap<u64, QueueEntry<T>>,
+    entries_by_ticket: HashMap<u64, QueueEntry<T>>,
     /// A `(node, ticket)` pair for each node that a waiter needs.
     tickets_by_node: BTreeSet<(NodeId, u64)>,
 }
@@ -25,7 +25,7 @@ impl<T> Default for WaitQueue<T> {
     fn default() -> Self {
         Self {
             last_ticket: 0,
-            entries: HashMap::new(),
+            entries_by_ticket: HashMap::new(),
             tickets_by_node: BTreeSet::new(),
         }
     }
@@ -37,7 +37,7 @@ impl<T> WaitQueue<T> {
         self.last_ticket += 1;
         self.tickets_by_node
             .extend(nodes.iter().map(|node| (*node, self.last_ticket)));
-        self.entries.insert(
+        self.entries_by_ticket.insert(
             self.last_ticket,
             QueueEntry {
                 nodes: nodes.to_vec(),
@@ -49,7 +49,7 @@ impl<T> WaitQueue<T> {
 
     /// Removes a waiter. Returns `None` if it has already been removed.
     pub(super) fn remove_waiter(&mut self, ticket: u64) -> Option<QueueEntry<T>> {
-        let entry = self.entries.remove(&ticket)?;
+        let entry = self.entries_by_ticket.remove(&ticket)?;
         for node in &entry.nodes {
             self.tickets_by_node.remove(&(*node, ticket));
         }
@@ -60,7 +60,7 @@ impl<T> WaitQueue<T> {
     /// earlier waiter needs any of its other nodes.
     pub(super) fn ready_waiter_for(&self, node: NodeId) -> Option<(u64, &[NodeId])> {
         let ticket = self.first_ticket(node)?;
-        let nodes = &self.entries.get(&ticket)?.nodes;
+        let nodes = &self.entries_by_ticket.get(&ticket)?.nodes;
         nodes
             .iter()
             .all(|node| self.first_ticket(*node) == Some(ticket))
@@ -118,6 +118,6 @@ mod tests {
         );
         queue.remove_waiter(third_ticket);
         queue.remove_waiter(unrelated_ticket);
-        assert!(queue.entries.is_empty() && queue.tickets_by_node.is_empty());
+        assert!(queue.entries_by_ticket.is_empty() && queue.tickets_by_node.is_empty());
     }
 }

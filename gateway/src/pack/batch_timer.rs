@@ -31,7 +31,7 @@ pub(super) struct BatchTimer {
     newest_batch_in_flight: Option<(u64, Instant)>,
     typical_latency: Duration,
     /// The number of objects that the next batch waits for, and the deadline of that wait.
-    linger_target: Option<(usize, Instant)>,
+    linger_count_and_deadline: Option<(usize, Instant)>,
 }
 
 impl Default for BatchTimer {
@@ -40,7 +40,7 @@ impl Default for BatchTimer {
             started_batch_count: 0,
             newest_batch_in_flight: None,
             typical_latency: INITIAL_LATENCY,
-            linger_target: None,
+            linger_count_and_deadline: None,
         }
     }
 }
@@ -48,12 +48,18 @@ impl Default for BatchTimer {
 impl BatchTimer {
     /// Returns the deadline for writing the objects that are pending, or `None` if they should be
     /// written now. Call this again when a batch finishes or more objects arrive.
-    pub(super) fn batch_deadline(&self, pending_count: usize, now: Instant) -> Option<Instant> {
-        let deadline = match (self.newest_batch_in_flight, self.linger_target) {
+    pub(super) fn batch_deadline(
+        &self,
+        pending_object_count: usize,
+        now: Instant,
+    ) -> Option<Instant> {
+        let deadline = match (self.newest_batch_in_flight, self.linger_count_and_deadline) {
             (Some((_, started_at)), _) => {
                 started_at + (LATE_FACTOR * self.typical_latency).min(BATCH_WAIT_MAX)
             }
-            (None, Some((expected_count, deadline))) if pending_count < expected_count => deadline,
+            (None, Some((expected_count, deadline))) if pending_object_count < expected_count => {
+                deadline
+            }
             _ => return None,
         };
         (deadline > now).then_some(deadline)
@@ -66,14 +72,14 @@ impl BatchTimer {
         self.started_batch_count
     }
 
-    /// Records that a batch of `object_count` objects has finished. `pending_count` is the number
+    /// Records that a batch of `object_count` objects has finished. `pending_object_count` is the number
     /// of objects that are already waiting for the next batch.
     pub(super) fn finish_batch(
         &mut self,
         batch_number: u64,
         started_at: Instant,
         object_count: usize,
-        pending_count: usize,
+        pending_object_count: usize,
         now: Instant,
     ) {
         self.newest_batch_in_flight
@@ -81,8 +87,8 @@ impl BatchTimer {
         let latency = now - started_at;
         self.typical_latency = (self.typical_latency * (LATENCY_SMOOTHING_DIVISOR - 1) + latency)
             / LATENCY_SMOOTHING_DIVISOR;
-        self.linger_target = Some((
-            pending_count + object_count,
+        self.linger_count_and_deadline = Some((
+            pending_object_count + object_count,
             now + self.typical_latency.min(latency) / LINGER_DIVISOR,
         ));
     }

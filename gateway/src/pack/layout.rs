@@ -28,7 +28,7 @@ pub(super) struct PackLayout {
     pub(super) geometry: StripeGeometry,
     /// Each object's byte range in the stripe's data, in the order in which the objects were passed
     /// to `plan_layout`.
-    pub(super) ranges: Vec<Range<usize>>,
+    pub(super) object_ranges: Vec<Range<usize>>,
 }
 
 /// Plans the layout of a stripe. Returns `None` if there is no data, or more than fits in a stripe.
@@ -80,15 +80,18 @@ fn plan_contiguous(
     object_lengths: &[usize],
     allowed_shapes: &RangeInclusive<Shape>,
 ) -> Option<PackLayout> {
-    let mut end = 0;
+    let mut end_offset = 0;
     let ranges = object_lengths.iter().map(|bytes| {
-        end += bytes;
-        end - bytes..end
+        end_offset += bytes;
+        end_offset - bytes..end_offset
     });
     let ranges = ranges.collect();
     Some(PackLayout {
-        geometry: StripeGeometry::with_shape(end, Shape::cheapest(allowed_shapes, end))?,
-        ranges,
+        geometry: StripeGeometry::with_shape(
+            end_offset,
+            Shape::cheapest(allowed_shapes, end_offset),
+        )?,
+        object_ranges: ranges,
     })
 }
 
@@ -115,13 +118,13 @@ fn plan_shard_aligned(object_lengths: &[usize], shape: Shape) -> Option<PackLayo
     let to_stripe_range = |(shard_index, range): (usize, Range<usize>)| {
         shard_index * shard_bytes + range.start..shard_index * shard_bytes + range.end
     };
-    let ranges = shard_and_range_by_object
+    let object_ranges = shard_and_range_by_object
         .into_iter()
         .map(to_stripe_range)
         .collect();
     Some(PackLayout {
         geometry: StripeGeometry::with_shape(shape.data_shard_count() * shard_bytes, shape)?,
-        ranges,
+        object_ranges,
     })
 }
 
@@ -155,7 +158,7 @@ mod tests {
 
     fn shard_counts_per_object(layout: &PackLayout) -> Vec<usize> {
         layout
-            .ranges
+            .object_ranges
             .iter()
             .map(|range| layout.geometry.shard_ranges(range.clone()).count())
             .collect()
@@ -169,7 +172,7 @@ mod tests {
                 layout,
                 PackLayout {
                     geometry: StripeGeometry::new(bytes).unwrap(),
-                    ranges: std::iter::once(0..bytes).collect()
+                    object_ranges: std::iter::once(0..bytes).collect()
                 }
             );
         }
@@ -195,7 +198,7 @@ mod tests {
     #[test]
     fn objects_of_very_different_sizes_are_laid_out_contiguously() {
         let layout = plan_full_width_layout(&[65_536, 1000]).unwrap();
-        assert_eq!(layout.ranges, [0..65_536, 65_536..66_536]);
+        assert_eq!(layout.object_ranges, [0..65_536, 65_536..66_536]);
         assert_eq!(disk_bytes(layout.geometry), 14 * 8192);
     }
 
@@ -239,7 +242,7 @@ mod tests {
             ],
         ) {
             let layout = plan_full_width_layout(&lengths).unwrap();
-            let mut ranges = layout.ranges.clone();
+            let mut ranges = layout.object_ranges.clone();
             prop_assert!(ranges.iter().zip(&lengths).all(|(range, bytes)| range.len() == *bytes));
             ranges.sort_by_key(|range| range.start);
             prop_assert!(ranges.windows(2).all(|pair| pair[0].end <= pair[1].start));

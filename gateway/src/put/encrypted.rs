@@ -30,7 +30,7 @@ impl StripePlanner {
         mut encryptor: ExtentEncryptor,
         etag_hasher: &mut EtagHasher,
     ) -> Result<StripeBuilder, WriteError> {
-        let memory = &gateway_state.memory;
+        let allocator = &gateway_state.memory;
         let mut builder = StripeBuilder::new(buffers, geometry)
             .ok_or_else(|| log_internal_error(StripeError::BufferTooSmall))?;
         let planned_bytes = self.object_bytes_fitting_in(geometry.data_bytes);
@@ -39,7 +39,7 @@ impl StripePlanner {
         while filled_bytes < planned_bytes && !stripe_ends_early {
             let (package_bytes, mut received_bytes) =
                 (PACKAGE_PLAINTEXT_BYTES.min(planned_bytes - filled_bytes), 0);
-            let mut package = memory.encrypt_buffers.take(package_bytes);
+            let mut package = allocator.encrypt_buffers.take(package_bytes);
             while received_bytes < package_bytes && !stripe_ends_early {
                 let read_bytes = source
                     .read(package.unfilled_space(package_bytes - received_bytes))
@@ -52,7 +52,7 @@ impl StripePlanner {
                 stripe_ends_early = filled_bytes + received_bytes < planned_bytes
                     && (self.is_source_exhausted(source, filled_bytes + received_bytes)
                         || self
-                            .wait_for_data_or_end_early(memory, geometry, started_at, source)
+                            .wait_for_data_or_end_early(allocator, geometry, started_at, source)
                             .await?);
             }
             filled_bytes += received_bytes;
@@ -89,7 +89,7 @@ impl StripePlanner {
         self.record_received(
             filled_bytes,
             started_at.elapsed(),
-            memory.slow_client_grace_period(),
+            allocator.slow_client_grace_period(),
         );
         Ok(builder)
     }

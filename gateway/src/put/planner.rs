@@ -69,19 +69,19 @@ impl StripePlanner {
     }
 
     /// Returns the next stripe's geometry, or `None` if no data remains.
-    pub(super) fn plan_next_stripe(&self, memory: &MemoryAllocator) -> Option<StripeGeometry> {
-        let max_bytes = if self.evict_and_check_scarcity(memory) {
+    pub(super) fn plan_next_stripe(&self, allocator: &MemoryAllocator) -> Option<StripeGeometry> {
+        let max_bytes = if self.evict_and_check_scarcity(allocator) {
             self.bytes_per_grace_period
         } else {
             self.shape.data_bytes_max()
         };
-        let bytes = self
-            .remaining_bytes
-            .min(self.object_bytes_fitting_in(max_bytes) as u64) as usize;
+        let object_bytes =
+            self.remaining_bytes
+                .min(self.object_bytes_fitting_in(max_bytes) as u64) as usize;
         let data_bytes = if self.is_encrypted {
-            stored_bytes(bytes)
+            stored_bytes(object_bytes)
         } else {
-            bytes
+            object_bytes
         };
         StripeGeometry::with_shape(data_bytes, self.shape)
     }
@@ -100,24 +100,24 @@ impl StripePlanner {
     ///
     /// Once the request has `SHORT_STRIPES_MAX` short stripes, this evicts nothing and returns
     /// false.
-    fn evict_and_check_scarcity(&self, memory: &MemoryAllocator) -> bool {
-        self.short_stripe_count < SHORT_STRIPES_MAX && !memory.try_free_half_of_pool()
+    fn evict_and_check_scarcity(&self, allocator: &MemoryAllocator) -> bool {
+        self.short_stripe_count < SHORT_STRIPES_MAX && !allocator.try_free_half_of_pool()
     }
 
     /// Waits for more data from the client, and returns false once it arrives. Returns true instead
     /// if the stripe must be cut short, because the grace period has passed and memory is scarce.
     pub(super) async fn wait_for_data_or_end_early(
         &self,
-        memory: &MemoryAllocator,
+        allocator: &MemoryAllocator,
         geometry: StripeGeometry,
         started_at: Instant,
         source: &mut dyn ObjectSource,
     ) -> Result<bool, SourceError> {
         let mut ready_future = pin!(source.wait_for_data());
         loop {
-            let is_overdue = started_at.elapsed() >= memory.slow_client_grace_period()
+            let is_overdue = started_at.elapsed() >= allocator.slow_client_grace_period()
                 && geometry.data_bytes > SHORT_STRIPE_BYTES_MIN;
-            if is_overdue && self.evict_and_check_scarcity(memory) {
+            if is_overdue && self.evict_and_check_scarcity(allocator) {
                 return Ok(true);
             }
             if let Ok(result) = timeout(IDLE_POLL_INTERVAL, ready_future.as_mut()).await {
@@ -130,7 +130,7 @@ impl StripePlanner {
     /// the source ends.
     pub(super) async fn fill_stripe(
         &mut self,
-        memory: &MemoryAllocator,
+        allocator: &MemoryAllocator,
         buffers: Vec<Buffer>,
         geometry: StripeGeometry,
         source: &mut dyn ObjectSource,
@@ -148,7 +148,7 @@ impl StripePlanner {
             if !builder.is_full()
                 && (self.is_source_exhausted(source, filled_bytes)
                     || self
-                        .wait_for_data_or_end_early(memory, geometry, started_at, source)
+                        .wait_for_data_or_end_early(allocator, geometry, started_at, source)
                         .await?)
             {
                 builder = builder
@@ -159,25 +159,25 @@ impl StripePlanner {
         self.record_received(
             filled_bytes,
             started_at.elapsed(),
-            memory.slow_client_grace_period(),
+            allocator.slow_client_grace_period(),
         );
         Ok(builder)
     }
 
-    /// Records that `bytes` of the object were received into a stripe, which took `elapsed`. Also
+    /// Records that `received_bytes` of the object were received into a stripe, which took `elapsed`. Also
     /// updates the estimate of the client's rate.
     pub(super) fn record_received(
         &mut self,
-        bytes: usize,
+        received_bytes: usize,
         elapsed: Duration,
         grace_period: Duration,
     ) {
-        self.remaining_bytes -= bytes as u64;
-        self.consumed_bytes += bytes as u64;
+        self.remaining_bytes -= received_bytes as u64;
+        self.consumed_bytes += received_bytes as u64;
         self.short_stripe_count +=
-            usize::from(bytes < self.object_bytes_fitting_in(self.shape.data_bytes_max()));
+            usize::from(received_bytes < self.object_bytes_fitting_in(self.shape.data_bytes_max()));
         let bytes_per_grace_period =
-            bytes as u128 * grace_period.as_micros() / elapsed.as_micros().max(1);
+            received_bytes as u128 * grace_period.as_micros() / elapsed.as_micros().max(1);
         let bytes_per_grace_period = usize::try_from(bytes_per_grace_period).unwrap_or(usize::MAX);
         self.bytes_per_grace_period =
             bytes_per_grace_period.clamp(SHORT_STRIPE_BYTES_MIN, self.shape.data_bytes_max());

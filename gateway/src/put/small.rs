@@ -14,9 +14,9 @@ use tenfour_types::MetaGroupId;
 impl Gateway {
     /// Does the work of [`Gateway::write_stripes`] for a small object. The object's memory must
     /// have been reserved with [`crate::pack::Packer::reserve_object_buffer`].
-    pub(super) async fn write_small(
+    pub(super) async fn write_small_object(
         &self,
-        group: MetaGroupId,
+        group_id: MetaGroupId,
         source: &mut dyn ObjectSource,
         mut small_object: SmallObject,
     ) -> Result<(BodySummary, DurableData), WriteError> {
@@ -47,10 +47,11 @@ impl Gateway {
         // Steps 1 and 3 to 6: pack the data into a stripe, and make the stripe durable. The stripe
         // is shared with other waiting objects of the same metadata group. A crash leaves 0 to 14
         // shards as garbage, since no manifest references them.
-        let write_future = gateway_state
-            .counters
-            .fanout
-            .time_future(self.packer.write(group, small_object).wait_until_durable());
+        let write_future = gateway_state.counters.fanout.time_future(
+            self.packer
+                .write(group_id, small_object)
+                .wait_until_durable(),
+        );
         let packed_object = trace::with_span("write stripe", write_future).await?;
 
         // The caller runs step 7, the commit. One command checks the precondition, and commits the

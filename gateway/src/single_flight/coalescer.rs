@@ -280,23 +280,23 @@ mod tests {
     /// must always include that task's own increment.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn responses_are_never_stale() {
-        let (coalescer, register) = (TestCoalescer::default(), Arc::<AtomicU64>::default());
-        let read_register = |register: Arc<AtomicU64>| async move {
+        let (coalescer, counter) = (TestCoalescer::default(), Arc::<AtomicU64>::default());
+        let read_counter = |counter: Arc<AtomicU64>| async move {
             // Read before yielding, so that the response is as stale as linearizability allows.
-            let value_read = register.load(Ordering::SeqCst);
+            let value_read = counter.load(Ordering::SeqCst);
             for _ in 0..value_read % 7 {
                 yield_now().await;
             }
             Ok::<u64, ()>(value_read)
         };
         let reader_tasks = (0..64).map(|_| {
-            let (coalescer, register) = (coalescer.clone(), register.clone());
+            let (coalescer, counter) = (coalescer.clone(), counter.clone());
             tokio::spawn(async move {
                 let mut shared_count = 0;
                 for _ in 0..500 {
-                    let value_written = register.fetch_add(1, Ordering::SeqCst) + 1;
+                    let value_written = counter.fetch_add(1, Ordering::SeqCst) + 1;
                     let (value_read, is_shared) = coalescer
-                        .send_or_join("hot", || read_register(register.clone()))
+                        .send_or_join("hot", || read_counter(counter.clone()))
                         .await
                         .unwrap();
                     assert!(

@@ -342,7 +342,7 @@ async fn each_key_is_authorized_and_audited() {
         get_items(&reader_client, &items, 100).await.0,
         [Ok(b"a".to_vec()), denied(), denied(), denied()]
     );
-    let audited_reads = || {
+    let reader_audit_lines = || {
         let lines = fixture.audit_log.recent_request_lines(100).unwrap();
         lines
             .iter()
@@ -351,9 +351,11 @@ async fn each_key_is_authorized_and_audited() {
             .cloned()
             .collect::<Vec<_>>()
     };
-    crate::support::rdma_front::eventually("the audit log has a line for each key", || audited_reads().len() == 4)
-        .await;
-    for (position, (line, item)) in audited_reads().iter().zip(&items).enumerate() {
+    crate::support::rdma_front::eventually("the audit log has a line for each key", || {
+        reader_audit_lines().len() == 4
+    })
+    .await;
+    for (position, (line, item)) in reader_audit_lines().iter().zip(&items).enumerate() {
         assert!(line.contains(&item.key), "{line}");
         assert_eq!(line.contains("AccessDenied"), position > 0, "{line}");
     }

@@ -257,11 +257,11 @@ async fn acls_and_locks_are_preserved_and_default_retention_is_not_added() {
         "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled>{rule}</ObjectLockConfiguration>"
     );
     fixture.put("/locked?object-lock", lock_configuration).await;
-    let retained_put = TestRequest::new("PUT", "/locked/retained", ROOT_CREDENTIALS)
+    let legal_hold_put = TestRequest::new("PUT", "/locked/retained", ROOT_CREDENTIALS)
         .header("content-md5", "XUFAKrxLKna5cZ2REBfFkg==");
     fixture
         .send_ok(
-            retained_put
+            legal_hold_put
                 .header("x-amz-object-lock-legal-hold", "ON")
                 .body("hello"),
         )
@@ -288,7 +288,7 @@ async fn acls_and_locks_are_preserved_and_default_retention_is_not_added() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn multipart_object_keeps_its_parts_and_its_plaintext_is_released() {
     let fixture = EncryptionFixture::start().await;
-    let create_response = fixture
+    let create_response_xml = fixture
         .send_ok(TestRequest::new(
             "POST",
             "/bucket/k?uploads",
@@ -296,7 +296,7 @@ async fn multipart_object_keeps_its_parts_and_its_plaintext_is_released() {
         ))
         .await
         .text();
-    let upload_id = create_response
+    let upload_id = create_response_xml
         .split_once("<UploadId>")
         .and_then(|(_, rest)| rest.split_once('<'))
         .unwrap()
@@ -442,7 +442,7 @@ async fn reader_opened_before_encryption_still_sees_plaintext_segments() {
 async fn encrypt_command_for_an_overwritten_version_is_rejected() {
     let fixture = EncryptionFixture::start().await;
     let (gateway, key) = (&fixture.gateway, ObjectKey::new("k").unwrap());
-    let source_version = put(gateway, "k", Vec::new()).await.unwrap().command_id;
+    let overwritten_command_id = put(gateway, "k", Vec::new()).await.unwrap().command_id;
     put(gateway, "k", b"newer".to_vec()).await.unwrap();
     let (kind, data_key, key_id) = (EncryptionKind::S3, vec![1], "default".to_owned());
     let encryption = Encryption {
@@ -453,7 +453,7 @@ async fn encrypt_command_for_an_overwritten_version_is_rejected() {
         bucket_key: false,
     };
     let encrypted_copy = EncryptedCopy {
-        source_manifest_version: source_version,
+        source_manifest_version: overwritten_command_id,
         encryption,
         extents: Vec::new(),
         stripes: Vec::new(),

@@ -86,7 +86,7 @@ async fn serve_nats(stream: TcpStream, state: SharedMockState<MockNats>) -> io::
         }
         let response = {
             let mut state = state.lock();
-            let permission_error = |operation: &str, subject: &str| {
+            let permission_error_line = |operation: &str, subject: &str| {
                 format!("-ERR 'Permissions Violation for {operation} to \"{subject}\"'\r\n")
             };
             match line.split_whitespace().collect::<Vec<_>>()[..] {
@@ -95,10 +95,10 @@ async fn serve_nats(stream: TcpStream, state: SharedMockState<MockNats>) -> io::
                 }
                 ["PING"] => "PING\r\nPONG\r\n".to_owned(),
                 ["SUB", subject, _] if !state.allows_subscribe => {
-                    permission_error("Subscription", subject)
+                    permission_error_line("Subscription", subject)
                 }
                 ["PUB", subject, ..] if state.denies_publish || subject != "events" => {
-                    permission_error("Publish", subject)
+                    permission_error_line("Publish", subject)
                 }
                 ["PUB", _, _] => {
                     state.published_payloads.push(payload.trim_end().to_owned());
@@ -130,7 +130,7 @@ async fn start_nats(uses_jetstream: bool) -> (SharedMockState<MockNats>, EventPr
         EventProducer::new(EventTarget::Nats {
             address: url,
             subject: "events".into(),
-            jetstream: uses_jetstream,
+            uses_jetstream,
         }),
     )
 }
@@ -249,8 +249,8 @@ impl MockKafka {
         assert_eq!(request.get_i16(), -1, "acks=all");
         request.advance(8);
         skip_kafka_string(&mut request);
-        let (_, partition, batch_bytes) = (request.get_i32(), request.get_i32(), request.get_i32());
-        assert_eq!(request.len(), batch_bytes as usize);
+        let (_, partition, batch_len) = (request.get_i32(), request.get_i32(), request.get_i32());
+        assert_eq!(request.len(), batch_len as usize);
         let is_leader = self.leader_ports[partition as usize] == broker_port;
         if is_leader {
             self.produced_batches.push((partition, request));
@@ -314,7 +314,7 @@ async fn start_kafka() -> (SharedMockState<MockKafka>, [u16; 2], EventProducer) 
     state.lock().leader_ports = vec![socket_addresses[0].port()];
     let broker_addresses = socket_addresses.iter().map(SocketAddr::to_string).collect();
     let producer = EventProducer::new(EventTarget::Kafka {
-        brokers: broker_addresses,
+        bootstrap_brokers: broker_addresses,
         topic: "events".into(),
     });
     (

@@ -228,10 +228,10 @@ async fn requests_over_rdma_are_logged_too() {
     let log_path = dir.path().join("audit.log");
     let audit_log = open_audit_log(&log_path, OnFailure::DropLines);
     let model = native_front::model_with_bucket().await;
-    let other_users_bucket = BucketName::new("theirs").unwrap();
+    let bob_bucket_name = BucketName::new("theirs").unwrap();
     let create_bucket_command = ClusterCommand::CreateBucket {
-        name: other_users_bucket,
-        owner: BOB.0.into(),
+        name: bob_bucket_name,
+        owner_access_key: BOB.0.into(),
         created_ms: 1,
     };
     model

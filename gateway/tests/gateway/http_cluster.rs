@@ -28,7 +28,7 @@ async fn send_ok(request: TestRequest, address: SocketAddr) -> TestResponse {
 
 /// Runs the tests in `s3_clients.py`. They are slow, so they run only if the environment variable
 /// `S3_CLIENTS` is set. Its value selects the tests.
-async fn run_python_clients(address: SocketAddr) {
+async fn run_python_clients_if_enabled(address: SocketAddr) {
     let Ok(test_filter) = std::env::var("S3_CLIENTS") else {
         return;
     };
@@ -80,7 +80,7 @@ async fn objects_survive_the_loss_of_four_nodes_over_http() {
             .body(object_body);
         send_ok(request, address).await;
     }
-    run_python_clients(address).await;
+    run_python_clients_if_enabled(address).await;
     let listing_xml = send_ok(
         TestRequest::new("GET", "/photos?list-type=2", ROOT_CREDENTIALS),
         address,

@@ -158,11 +158,11 @@ async fn burst_of_clients_is_served_through_the_last_free_connection() {
 }
 
 #[tokio::test]
-async fn client_waiting_at_connection_limit_signals_shortage() {
+async fn server_signals_shortage_while_a_client_waits_at_the_connection_limit() {
     let (server, upload_connection) = start_server_with_pending_upload(1, 0).await;
     let waiting_connection = TcpStream::connect(server.address).await.unwrap();
     let shortage_future = async {
-        while !server.connection_shortage.is_active() {
+        while !server.connection_shortage_signal.is_active() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };

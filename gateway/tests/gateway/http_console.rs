@@ -275,12 +275,12 @@ impl MockIdentityProvider {
             url,
             ..Self::default()
         });
-        let shared_provider = provider.clone();
+        let provider_for_task = provider.clone();
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                let shared_provider = shared_provider.clone();
+                let provider_for_connection = provider_for_task.clone();
                 let service = service_fn(move |request| {
-                    handle_provider_request(shared_provider.clone(), request)
+                    handle_provider_request(provider_for_connection.clone(), request)
                 });
                 let builder = hyper::server::conn::http1::Builder::new();
                 tokio::spawn(builder.serve_connection(TokioIo::new(stream), service));

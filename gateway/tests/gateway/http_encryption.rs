@@ -153,7 +153,7 @@ async fn restricted_key_requires_policy_permission() {
         .await
         .unwrap();
     }
-    let request_status = async |method, path: &str, kms_key_id_or_empty: &str| {
+    let send_for_status = async |method, path: &str, kms_key_id_or_empty: &str| {
         let request = TestRequest::new(method, path, ALICE);
         let request = if kms_key_id_or_empty.is_empty() {
             request
@@ -170,11 +170,11 @@ async fn restricted_key_requires_policy_permission() {
             .status
             .as_u16()
     };
-    assert_eq!(request_status("PUT", "/shop", "").await, 200);
+    assert_eq!(send_for_status("PUT", "/shop", "").await, 200);
     assert_eq!(
         (
-            request_status("PUT", "/shop/a", "orders").await,
-            request_status("GET", "/shop/a", "").await
+            send_for_status("PUT", "/shop/a", "orders").await,
+            send_for_status("GET", "/shop/a", "").await
         ),
         (200, 200)
     );
@@ -185,8 +185,8 @@ async fn restricted_key_requires_policy_permission() {
     .unwrap();
     let put_and_get_statuses = async || {
         (
-            request_status("PUT", "/shop/b", "orders").await,
-            request_status("GET", "/shop/a", "").await,
+            send_for_status("PUT", "/shop/b", "orders").await,
+            send_for_status("GET", "/shop/a", "").await,
         )
     };
     assert_eq!(
@@ -195,14 +195,14 @@ async fn restricted_key_requires_policy_permission() {
         "owning the bucket must not grant access to a restricted key"
     );
     assert_eq!(
-        request_status("HEAD", "/shop/a", "").await,
+        send_for_status("HEAD", "/shop/a", "").await,
         200,
         "HEAD should not need permission to use the KMS key"
     );
     assert_eq!(
         (
-            request_status("PUT", "/shop/c", "open").await,
-            request_status("GET", "/shop/c", "").await
+            send_for_status("PUT", "/shop/c", "open").await,
+            send_for_status("GET", "/shop/c", "").await
         ),
         (200, 200)
     );
@@ -237,12 +237,15 @@ async fn restricted_key_requires_policy_permission() {
         .await;
     let complete_request =
         build_complete_request(&format!("/shop/d?uploadId={upload_id}"), &part_response);
-    assert_eq!(request_status("GET", &complete_request.path, "").await, 200);
+    assert_eq!(
+        send_for_status("GET", &complete_request.path, "").await,
+        200
+    );
     allow_alice_kms_actions(address, &["kms:GenerateDataKey"]).await;
     assert_eq!(
         (
-            request_status("PUT", &part_path, "").await,
-            request_status("GET", &complete_request.path, "").await
+            send_for_status("PUT", &part_path, "").await,
+            send_for_status("GET", &complete_request.path, "").await
         ),
         (403, 403)
     );
@@ -260,7 +263,7 @@ async fn restricted_key_requires_policy_permission() {
         "{}",
         complete_response.text()
     );
-    assert_eq!(request_status("GET", "/shop/d", "").await, 200);
+    assert_eq!(send_for_status("GET", "/shop/d", "").await, 200);
     server_task.abort();
     gateway.shutdown().await;
 }

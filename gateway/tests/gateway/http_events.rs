@@ -444,7 +444,7 @@ async fn prefix_filters_match_url_encoded_keys_and_events_include_x_amz_id_2() {
         )
         .await
         .text();
-        for ((prefix_filter, key), webhook) in filters_and_keys
+        for ((prefix_filter, encoded_key), webhook) in filters_and_keys
             .into_iter()
             .zip([&mut first_webhook, &mut second_webhook])
         {
@@ -455,14 +455,14 @@ async fn prefix_filters_match_url_encoded_keys_and_events_include_x_amz_id_2() {
             send_ok(
                 request_with_body(
                     "PUT",
-                    &format!("/bucket/{}", key.replace('+', "%20")),
+                    &format!("/bucket/{}", encoded_key.replace('+', "%20")),
                     vec![1],
                 ),
                 address,
             )
             .await;
             let event = webhook.next_event().await;
-            assert_eq!(json_field(&event, "key"), key);
+            assert_eq!(json_field(&event, "key"), encoded_key);
             assert!(!json_field(&event, "x-amz-id-2").is_empty(), "{event}");
         }
     }

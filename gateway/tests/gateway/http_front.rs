@@ -564,9 +564,9 @@ async fn complete_upload_accepts_checksum_with_part_count_suffix() {
     let part_list_xml = format!(
         "<CompleteMultipartUpload><Part><ETag>{etag}</ETag><PartNumber>1</PartNumber></Part></CompleteMultipartUpload>"
     );
-    let complete_upload = |checksummed_data: &[u8]| {
+    let complete_upload = |claimed_part_data: &[u8]| {
         let checksum = base64::engine::general_purpose::STANDARD
-            .encode(digest(&SHA256, digest(&SHA256, checksummed_data).as_ref()));
+            .encode(digest(&SHA256, digest(&SHA256, claimed_part_data).as_ref()));
         let request = TestRequest::new("POST", &format!("/photos/k?uploadId={upload_id}"), ALICE)
             .body(part_list_xml.clone());
         let request = request.header("x-amz-checksum-sha256", &format!("{checksum}-1"));
@@ -808,7 +808,7 @@ async fn new_users_get_immediate_access_to_own_buckets_only() {
         .body("x")
         .send(server.address)
         .await;
-    let error_code =
+    let send_for_error_code =
         |method, path: &str, credentials: (&str, &str)| {
             // Give object requests a body. An empty PUT would be sent without `Content-Length`, and
             // would fail for that reason instead.
@@ -817,24 +817,33 @@ async fn new_users_get_immediate_access_to_own_buckets_only() {
             let address = server.address;
             async move { request.send(address).await.code() }
         };
-    assert_eq!(error_code("GET", "/photos/k", BOB).await, "AccessDenied");
-    assert_eq!(error_code("PUT", "/photos/k", BOB).await, "AccessDenied");
-    assert_eq!(error_code("DELETE", "/photos", BOB).await, "AccessDenied");
     assert_eq!(
-        error_code("PUT", "/photos", BOB).await,
+        send_for_error_code("GET", "/photos/k", BOB).await,
+        "AccessDenied"
+    );
+    assert_eq!(
+        send_for_error_code("PUT", "/photos/k", BOB).await,
+        "AccessDenied"
+    );
+    assert_eq!(
+        send_for_error_code("DELETE", "/photos", BOB).await,
+        "AccessDenied"
+    );
+    assert_eq!(
+        send_for_error_code("PUT", "/photos", BOB).await,
         "BucketAlreadyExists"
     );
     assert_eq!(
-        error_code("GET", "/photos/k", (ALICE.0, "wrong")).await,
+        send_for_error_code("GET", "/photos/k", (ALICE.0, "wrong")).await,
         "SignatureDoesNotMatch"
     );
     assert_eq!(
-        error_code("GET", "/photos/k", ("CAROL", "carol")).await,
+        send_for_error_code("GET", "/photos/k", ("CAROL", "carol")).await,
         "InvalidAccessKeyId"
     );
     server.model.add_user("CAROL", "carol", true);
     assert_eq!(
-        error_code("GET", "/photos/k", ("CAROL", "carol")).await,
+        send_for_error_code("GET", "/photos/k", ("CAROL", "carol")).await,
         "",
         "a newly created administrator must have access immediately"
     );
@@ -842,7 +851,7 @@ async fn new_users_get_immediate_access_to_own_buckets_only() {
     // The front end still has the old secret cached, so it accepts the signature. The request is
     // then rejected when it is authorized against the newer configuration.
     assert_eq!(
-        error_code("GET", "/photos/k", ("CAROL", "carol")).await,
+        send_for_error_code("GET", "/photos/k", ("CAROL", "carol")).await,
         "AccessDenied"
     );
     server.stop().await;
@@ -1021,13 +1030,9 @@ async fn all_operations_match_s3_for_boto3() {
         command.kill_on_drop(true).output(),
     )
     .await;
-    let output_result = output_result.expect("the boto3 script timed out").unwrap();
-    println!("{}", stdout_and_stderr(&output_result));
-    assert!(
-        output_result.status.success(),
-        "{}",
-        stdout_and_stderr(&output_result)
-    );
+    let output = output_result.expect("the boto3 script timed out").unwrap();
+    println!("{}", stdout_and_stderr(&output));
+    assert!(output.status.success(), "{}", stdout_and_stderr(&output));
     assert_eq!(
         server.model.object_and_upload_counts(),
         (0, 0),

@@ -216,11 +216,11 @@ async fn other_hosts_use_path_style() {
 #[tokio::test]
 async fn sigv2_request_with_bucket_in_host_gets_virtual_host_error() {
     let server = start_server_with_buckets().await;
-    let expires_at = OffsetDateTime::now_utc().unix_timestamp() + 60;
+    let expires_at_s = OffsetDateTime::now_utc().unix_timestamp() + 60;
     let signing_key = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, ALICE.1.as_bytes());
     let signature = hmac::sign(
         &signing_key,
-        format!("GET\n\n\n{expires_at}\n/photos/k").as_bytes(),
+        format!("GET\n\n\n{expires_at_s}\n/photos/k").as_bytes(),
     );
     let base64_signature = STANDARD.encode(signature);
     let url_encoded_signature = base64_signature
@@ -229,7 +229,7 @@ async fn sigv2_request_with_bucket_in_host_gets_virtual_host_error() {
         .replace('=', "%3D");
     let presigned_request = |url_encoded_signature: &str| {
         let uri = format!(
-            "/k?AWSAccessKeyId={}&Expires={expires_at}&Signature={url_encoded_signature}",
+            "/k?AWSAccessKeyId={}&Expires={expires_at_s}&Signature={url_encoded_signature}",
             ALICE.0
         );
         Request::get(uri)

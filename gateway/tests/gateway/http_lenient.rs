@@ -233,14 +233,15 @@ async fn date_normalization_does_not_bypass_signature() {
             .header("expires", NONSTANDARD_DATES[0])
             .body("hello")
     };
-    let error_code = async |request: TestRequest| request.send(server.address).await.code();
+    let send_for_error_code =
+        async |request: TestRequest| request.send(server.address).await.code();
     assert_eq!(
-        error_code(put_request((ALICE.0, "wrong"))).await,
+        send_for_error_code(put_request((ALICE.0, "wrong"))).await,
         "SignatureDoesNotMatch"
     );
-    assert_eq!(error_code(put_request(BOB)).await, "AccessDenied");
+    assert_eq!(send_for_error_code(put_request(BOB)).await, "AccessDenied");
     assert_eq!(
-        error_code(put_request(ALICE).unsigned_header("x-amz-meta-a", "b")).await,
+        send_for_error_code(put_request(ALICE).unsigned_header("x-amz-meta-a", "b")).await,
         "AccessDenied"
     );
     let mut tampered_request = put_request(ALICE).build(server.address);
@@ -263,7 +264,7 @@ async fn date_normalization_does_not_bypass_signature() {
     );
     let wrong_payload_hash = hex::encode(digest::digest(&SHA256, b"other"));
     assert_eq!(
-        error_code(put_request(ALICE).payload_hash(&wrong_payload_hash)).await,
+        send_for_error_code(put_request(ALICE).payload_hash(&wrong_payload_hash)).await,
         "XAmzContentSHA256Mismatch"
     );
     assert_eq!(server.model.object_and_upload_counts(), (0, 0));

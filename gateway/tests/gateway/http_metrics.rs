@@ -47,7 +47,7 @@ fn request_count(metrics: &RequestMetrics, operation: &str, status_class: &str) 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_request_is_counted_once_by_operation_and_status() {
     let request_counters = Arc::<RequestCounters>::default();
-    request_counters.set_bucket_limit(10);
+    request_counters.set_max_tracked_buckets(10);
     let model_server = start_server(HttpConfig {
         request_counters: request_counters.clone(),
         ..HttpConfig::default()

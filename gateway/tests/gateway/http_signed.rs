@@ -214,7 +214,7 @@ fn sigv2_form_request(
 async fn post_forms_accept_sigv2_unless_disabled() {
     let server = start_server_with_bucket(HttpConfig::default()).await;
     let future_time = OffsetDateTime::now_utc() + Duration::HOUR;
-    let error_code = async |credentials, expires_at| {
+    let post_for_error_code = async |credentials, expires_at| {
         send_on_new_connection(
             server.address,
             sigv2_form_request(credentials, expires_at, &[]),
@@ -223,20 +223,20 @@ async fn post_forms_accept_sigv2_unless_disabled() {
         .code()
     };
     assert_eq!(
-        error_code((ALICE.0, "wrong"), future_time).await,
+        post_for_error_code((ALICE.0, "wrong"), future_time).await,
         "SignatureDoesNotMatch"
     );
     assert_eq!(
-        error_code(("NOBODY", "secret"), future_time).await,
+        post_for_error_code(("NOBODY", "secret"), future_time).await,
         "InvalidAccessKeyId"
     );
-    assert_eq!(error_code(BOB, future_time).await, "AccessDenied");
+    assert_eq!(post_for_error_code(BOB, future_time).await, "AccessDenied");
     assert_eq!(
-        error_code(ALICE, future_time - Duration::HOUR * 2).await,
+        post_for_error_code(ALICE, future_time - Duration::HOUR * 2).await,
         "AccessDenied"
     );
     assert_eq!(server.model.object_and_upload_counts(), (0, 0));
-    assert_eq!(error_code(ALICE, future_time).await, "");
+    assert_eq!(post_for_error_code(ALICE, future_time).await, "");
     assert_eq!(server.model.object_and_upload_counts(), (1, 0));
     server.stop().await;
     let server = start_server_with_bucket(HttpConfig {
@@ -384,15 +384,15 @@ async fn form_response_has_object_location() {
 /// those from `openssl req -x509`.
 fn write_certificate(dir: &std::path::Path) -> TlsFiles {
     let key_pair = rcgen::KeyPair::generate().unwrap();
-    let mut parameters = rcgen::CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
-    parameters.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    let mut certificate_params = rcgen::CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
+    certificate_params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     let tls_files = TlsFiles {
         certificate: dir.join("cert.pem"),
         key: dir.join("key.pem"),
     };
     std::fs::write(
         &tls_files.certificate,
-        parameters.self_signed(&key_pair).unwrap().pem(),
+        certificate_params.self_signed(&key_pair).unwrap().pem(),
     )
     .unwrap();
     std::fs::write(&tls_files.key, key_pair.serialize_pem()).unwrap();

@@ -30,10 +30,10 @@ impl HttpGateway {
             listen: "127.0.0.1:0".parse().unwrap(),
             ..HttpConfig::default()
         };
-        let server = bind_http(gateway.clone(), config).await.unwrap();
-        let address = server.local_addr();
+        let http_server = bind_http(gateway.clone(), config).await.unwrap();
+        let address = http_server.local_addr();
         let (stop_tx, stop_rx) = oneshot::channel::<()>();
-        let server_task = tokio::spawn(server.run(async move {
+        let server_task = tokio::spawn(http_server.run(async move {
             let _ = stop_rx.await;
         }));
         Self {
@@ -110,7 +110,7 @@ async fn versioning_matches_s3_for_boto3() {
 ///
 /// Each check needs a new bucket, because a request to the second gateway refreshes its cache.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn versioning_works_with_stale_cache() {
+async fn versioning_applies_despite_stale_bucket_settings_cache() {
     let cluster = Cluster::start(14, 1).await;
     let (first_gateway, second_gateway) = (
         HttpGateway::start_on_cluster(&cluster).await,
@@ -170,11 +170,11 @@ async fn versioning_works_with_stale_cache() {
         "0"
     );
     let (path, _) = create_bucket_with_versions().await;
-    let listing = second_gateway
+    let listing_xml = second_gateway
         .request("GET", &format!("{path}?versions"), "")
         .await
         .text();
-    assert_eq!(listing.matches("<Version>").count(), 3, "{listing}");
+    assert_eq!(listing_xml.matches("<Version>").count(), 3, "{listing_xml}");
     let (path, version_id) = create_bucket_with_versions().await;
     assert_eq!(
         second_gateway

@@ -106,45 +106,45 @@ fn first_escaped_key(xml: &str) -> &str {
 async fn put_list_and_delete(server: &ModelServer, key: &str) -> Result<(), String> {
     let path = format!("/photos/{}", percent_encode(key));
     send_ok(server, TestRequest::new("PUT", &path, ALICE).body("x")).await;
-    let encoded_listing = send_ok(
+    let url_encoded_listing = send_ok(
         server,
         TestRequest::new("GET", "/photos?encoding-type=url&list-type=2", ALICE),
     )
     .await
     .text();
-    let listed_keys = parse_keys(&encoded_listing, false)?;
+    let listed_keys = parse_keys(&url_encoded_listing, false)?;
     if listed_keys.len() != 1 || percent_decode(&listed_keys[0]) != key {
         return Err(format!(
             "the URL-encoded listing has unexpected keys: {listed_keys:?}"
         ));
     }
-    let plain_listing = send_ok(
+    let unencoded_listing = send_ok(
         server,
         TestRequest::new("GET", "/photos?list-type=2", ALICE),
     )
     .await
     .text();
-    if parse_keys(&plain_listing, true)? != [key] {
+    if parse_keys(&unencoded_listing, true)? != [key] {
         return Err(format!(
-            "the unencoded listing has unexpected keys: {plain_listing}"
+            "the unencoded listing has unexpected keys: {unencoded_listing}"
         ));
     }
     let delete_xml = format!(
         "<Delete><Object><Key>{}</Key></Object></Delete>",
-        first_escaped_key(&plain_listing)
+        first_escaped_key(&unencoded_listing)
     );
-    let delete_response = send_ok(
+    let delete_response_xml = send_ok(
         server,
         TestRequest::new("POST", "/photos?delete", ALICE).body(delete_xml),
     )
     .await
     .text();
-    let deleted_keys = parse_keys(&delete_response, false)?;
-    if !delete_response.contains("<Deleted>")
+    let deleted_keys = parse_keys(&delete_response_xml, false)?;
+    if !delete_response_xml.contains("<Deleted>")
         || deleted_keys.iter().any(|deleted_key| deleted_key != key)
     {
         return Err(format!(
-            "unexpected DeleteObjects response: {delete_response}"
+            "unexpected DeleteObjects response: {delete_response_xml}"
         ));
     }
     match server.model.object_and_upload_counts() {
@@ -222,13 +222,13 @@ async fn all_xml_encodings_of_a_key_are_equivalent() {
             TestRequest::new("POST", "/photos?delete", ALICE).body(delete_xml),
         )
         .await;
-        let listing = send_ok(&server, TestRequest::new("GET", "/photos", ALICE))
+        let listing_xml = send_ok(&server, TestRequest::new("GET", "/photos", ALICE))
             .await
             .text();
         let mut expected_keys = vec!["a&b", "a<b", "ab", "plain"];
         expected_keys.retain(|stored_key| *stored_key != decoded_key);
         assert_eq!(
-            parse_keys(&listing, false).unwrap(),
+            parse_keys(&listing_xml, false).unwrap(),
             expected_keys,
             "{xml_key}"
         );
@@ -260,14 +260,14 @@ async fn xml_is_parsed_like_s3() {
 
     // The key below contains U+0001, which XML 1.0 cannot represent. Responses must still be
     // well-formed, so they omit the `Key` element.
-    let create_response = send_ok(
+    let create_response_xml = send_ok(
         &server,
         TestRequest::new("POST", "/photos/a%01?uploads", ALICE),
     )
     .await
     .text();
-    assert_eq!(parse_keys(&create_response, false), Ok(Vec::new()));
-    let upload_id = create_response
+    assert_eq!(parse_keys(&create_response_xml, false), Ok(Vec::new()));
+    let upload_id = create_response_xml
         .split_once("<UploadId>")
         .unwrap()
         .1
@@ -318,10 +318,10 @@ async fn xml_is_parsed_like_s3() {
         );
         assert!(response.text().contains("<Message>"), "{}", response.text());
     }
-    let complete_response = send_ok(&server, complete_request(&part_xml("\n1\n")))
+    let complete_response_xml = send_ok(&server, complete_request(&part_xml("\n1\n")))
         .await
         .text();
-    assert_eq!(parse_keys(&complete_response, false), Ok(Vec::new()));
+    assert_eq!(parse_keys(&complete_response_xml, false), Ok(Vec::new()));
     assert_eq!(
         send_ok(&server, TestRequest::new("GET", "/photos/a%01", ALICE))
             .await
@@ -356,13 +356,13 @@ async fn plus_in_copy_source_is_decoded_as_space() {
         )
         .await;
     }
-    let create_response = send_ok(
+    let create_response_xml = send_ok(
         &server,
         TestRequest::new("POST", "/photos/parts?uploads", ALICE),
     )
     .await
     .text();
-    let upload_id = create_response
+    let upload_id = create_response_xml
         .split_once("<UploadId>")
         .unwrap()
         .1
@@ -383,7 +383,7 @@ async fn plus_in_copy_source_is_decoded_as_space() {
         send_ok(&server, copy_request("/photos/copy")).await;
         let get_response = send_ok(&server, TestRequest::new("GET", "/photos/copy", ALICE)).await;
         assert_eq!(get_response.text(), expected_body, "{copy_source}");
-        let part_response = send_ok(
+        let part_response_xml = send_ok(
             &server,
             copy_request(&format!("/photos/parts?partNumber=1&uploadId={upload_id}")),
         )
@@ -391,8 +391,8 @@ async fn plus_in_copy_source_is_decoded_as_space() {
         .text();
         let etag = get_response.headers["etag"].to_str().unwrap();
         assert!(
-            part_response.replace("&quot;", "\"").contains(etag),
-            "{copy_source}: {part_response}"
+            part_response_xml.replace("&quot;", "\"").contains(etag),
+            "{copy_source}: {part_response_xml}"
         );
     }
     server.stop().await;
@@ -401,13 +401,13 @@ async fn plus_in_copy_source_is_decoded_as_space() {
 #[tokio::test]
 async fn checksums_of_all_kinds_are_verified() {
     let server = start_server_with_bucket().await;
-    let create_response = send_ok(
+    let create_response_xml = send_ok(
         &server,
         TestRequest::new("POST", "/photos/parts?uploads", ALICE),
     )
     .await
     .text();
-    let upload_id = create_response
+    let upload_id = create_response_xml
         .split_once("<UploadId>")
         .unwrap()
         .1

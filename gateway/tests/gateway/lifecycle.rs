@@ -54,11 +54,11 @@ async fn lifecycle_rules_expire_objects_for_boto3() {
         object_lock: Some(ObjectLock::default()),
         ..BucketSettings::default()
     };
-    let (bucket_name, owner) = (BucketName::new("locked").unwrap(), "root".to_owned());
+    let (bucket_name, owner_access_key) = (BucketName::new("locked").unwrap(), "root".to_owned());
     cluster
         .run_cluster_command(ClusterCommand::CreateBucketWithSettings {
             name: bucket_name,
-            owner,
+            owner_access_key,
             created_ms: 1,
             settings: object_lock_settings,
         })
@@ -69,20 +69,20 @@ async fn lifecycle_rules_expire_objects_for_boto3() {
         listen: "127.0.0.1:0".parse().unwrap(),
         ..HttpConfig::default()
     };
-    let server = bind_http(gateway.clone(), config).await.unwrap();
+    let http_server = bind_http(gateway.clone(), config).await.unwrap();
     let mut command = tokio::process::Command::new("python3");
     command.arg(concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/tests/s3_lifecycle.py"
     ));
     command.args([
-        &format!("http://{}", server.local_addr()),
+        &format!("http://{}", http_server.local_addr()),
         "root",
         "secret",
         "--day",
         &DAY_LENGTH.as_secs().to_string(),
     ]);
-    let server_task = tokio::spawn(server.run(std::future::pending()));
+    let server_task = tokio::spawn(http_server.run(std::future::pending()));
     let output = tokio::select! {
         output = timeout(Duration::from_secs(110), command.kill_on_drop(true).output()) => output,
         () = keep_cluster_time_current(&cluster) => unreachable!(),

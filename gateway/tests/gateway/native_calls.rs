@@ -47,7 +47,7 @@ async fn buckets_are_created_listed_and_removed() {
     let rdma_server = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
     for provider in PROVIDERS {
         let client = rdma_server.connect_client(provider, ALICE).await;
-        let error_code =
+        let unwrap_error_code =
             |result: Result<(), Error>| result.unwrap_err().code().unwrap_or_default().to_owned();
         client.create_bucket("made").await.unwrap();
         client
@@ -60,16 +60,16 @@ async fn buckets_are_created_listed_and_removed() {
         assert!(buckets.iter().all(|bucket| bucket.created_ms > 0));
         client.delete_bucket("made").await.unwrap();
         assert_eq!(
-            error_code(client.delete_bucket("made").await),
+            unwrap_error_code(client.delete_bucket("made").await),
             "NoSuchBucket"
         );
         assert_eq!(
-            error_code(client.create_bucket("No_Bucket").await),
+            unwrap_error_code(client.create_bucket("No_Bucket").await),
             "InvalidBucketName"
         );
         put_bytes(&client, "k", &[7; 10]).await.unwrap();
         assert_eq!(
-            error_code(client.delete_bucket("photos").await),
+            unwrap_error_code(client.delete_bucket("photos").await),
             "BucketNotEmpty"
         );
         drop(client);
@@ -140,7 +140,7 @@ async fn client_fails_over_from_stopping_gateway() {
     }
     let first_gateway_status = first_gateway.status.clone();
     let stop_task = tokio::spawn(first_gateway.stop());
-    let wait_for_failover = async {
+    let failover_future = async {
         while second_gateway.status.connection_count() == 0 {
             client
                 .head_object("photos", "long", &GetOptions::default())
@@ -150,7 +150,7 @@ async fn client_fails_over_from_stopping_gateway() {
     };
     tokio::select! {
         result = &mut hanging_put => panic!("the PUT should still hang during the failover, but it returned {result:?}"),
-        failover_result = timeout(rdma_front::scaled_for_vm(Duration::from_secs(30)), wait_for_failover) => failover_result.expect("the client should fail over to the second gateway"),
+        failover_result = timeout(rdma_front::scaled_for_vm(Duration::from_secs(30)), failover_future) => failover_result.expect("the client should fail over to the second gateway"),
     }
     assert_eq!(
         first_gateway_status.connection_count(),
@@ -245,7 +245,7 @@ async fn unknown_outcome_is_retried_only_when_safe() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn denied_retry_leaves_first_attempts_outcome_unknown() {
+async fn outcome_stays_unknown_when_the_retry_is_denied() {
     use std::sync::atomic::Ordering::Relaxed;
     let model = model_with_bucket().await;
     let rdma_server = RdmaTestServer::start(model.clone(), |_| {}).await;

@@ -372,14 +372,14 @@ async fn conditions_checksums_and_headers_match_s3() {
         .await
         .unwrap_err();
     assert_eq!(error_code(precondition_error), "PreconditionFailed");
-    let put_options = |customize: fn(&mut PutOptions)| {
+    let customized_options = |customize: fn(&mut PutOptions)| {
         let mut options = PutOptions::default();
         customize(&mut options);
         options
     };
     for (options, expected_code) in [
         (
-            put_options(|options| {
+            customized_options(|options| {
                 options.checksum = Some(Checksum {
                     kind: ChecksumKind::Crc32,
                     value: vec![0; 4],
@@ -389,7 +389,7 @@ async fn conditions_checksums_and_headers_match_s3() {
             "BadDigest",
         ),
         (
-            put_options(|options| {
+            customized_options(|options| {
                 options.checksum = Some(Checksum {
                     kind: ChecksumKind::Sha1,
                     value: vec![0; 4],
@@ -399,15 +399,15 @@ async fn conditions_checksums_and_headers_match_s3() {
             "InvalidRequest",
         ),
         (
-            put_options(|options| options.md5 = Some([0; 16])),
+            customized_options(|options| options.md5 = Some([0; 16])),
             "BadDigest",
         ),
         (
-            put_options(|options| options.headers.0.push(("host".into(), "x".into()))),
+            customized_options(|options| options.headers.0.push(("host".into(), "x".into()))),
             "InvalidArgument",
         ),
         (
-            put_options(|options| {
+            customized_options(|options| {
                 options
                     .headers
                     .0
@@ -524,10 +524,10 @@ async fn long_listings_and_part_lists_span_several_messages() {
         .map(|number| format!("list/{number:04}/{}", "k".repeat(700)))
         .collect();
     let options = PutOptions::default();
-    let puts = keys
+    let put_futures = keys
         .iter()
         .map(|key| shm_client.put_object("bucket", key, &empty_body, &options));
-    for put_result in futures::future::join_all(puts).await {
+    for put_result in futures::future::join_all(put_futures).await {
         put_result.unwrap();
     }
     let list_all_options = ListOptions {
@@ -675,12 +675,12 @@ async fn long_listings_and_part_lists_span_several_messages() {
         size: Some((10 << 20) + 1000),
         ..CompleteOptions::default()
     };
-    let completion = tcp_client
+    let complete_output = tcp_client
         .complete_upload("bucket", "big", &upload_id, &parts, &options)
         .await
         .unwrap();
-    assert_eq!(completion.etag.parts, Some(3));
-    let repeated_completion = shm_client
+    assert_eq!(complete_output.etag.parts, Some(3));
+    let repeated_complete_output = shm_client
         .complete_upload(
             "bucket",
             "big",
@@ -691,7 +691,7 @@ async fn long_listings_and_part_lists_span_several_messages() {
         .await
         .unwrap();
     assert_eq!(
-        repeated_completion.etag, completion.etag,
+        repeated_complete_output.etag, complete_output.etag,
         "a repeated completion should return the same ETag"
     );
     let expected_bytes = [&large_part[..], &large_part, &small_part].concat();
@@ -871,7 +871,7 @@ async fn calls_fall_back_to_http_without_rdma() {
         etag: part_result.etag,
         checksum: None,
     }];
-    let completion = http_client
+    let complete_output = http_client
         .complete_upload(
             "bucket",
             "parts",
@@ -881,7 +881,7 @@ async fn calls_fall_back_to_http_without_rdma() {
         )
         .await
         .unwrap();
-    assert_eq!(completion.etag.parts, Some(1));
+    assert_eq!(complete_output.etag.parts, Some(1));
     assert!(
         read_with_client(&rdma_client, "parts", 300_000, Range::All)
             .await
@@ -1037,7 +1037,7 @@ async fn corruption_in_transit_over_http_is_detected() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn disabled_user_is_disconnected_and_client_reconnects() {
+async fn disabled_user_is_disconnected_and_reconnects_once_enabled() {
     let fixture = ClusterFixture::start().await;
     let alice_user = |is_enabled| User {
         access_key: "alice".into(),

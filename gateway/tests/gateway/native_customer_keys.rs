@@ -139,7 +139,7 @@ async fn objects_and_parts_need_their_customer_key_over_rdma_and_http() {
             .await
             .unwrap();
         let mut parts = Vec::new();
-        for (number, part_bytes) in (1..).zip(bytes.chunks(5 << 20)) {
+        for (part_number, part_bytes) in (1..).zip(bytes.chunks(5 << 20)) {
             for client_without_valid_key in [&wrong_key_client, &keyless_client] {
                 let body = buffer_from_bytes(client_without_valid_key, b"x").await;
                 let result = client_without_valid_key
@@ -147,7 +147,7 @@ async fn objects_and_parts_need_their_customer_key_over_rdma_and_http() {
                         "bucket",
                         multipart_object_key,
                         &upload_id,
-                        number,
+                        part_number,
                         &body,
                         &put_options,
                     )
@@ -160,13 +160,13 @@ async fn objects_and_parts_need_their_customer_key_over_rdma_and_http() {
                     "bucket",
                     multipart_object_key,
                     &upload_id,
-                    number,
+                    part_number,
                     &body,
                     &put_options,
                 )
                 .await;
             parts.push(NamedPart {
-                number,
+                number: part_number,
                 etag: put_result.unwrap().etag,
                 checksum: None,
             });
@@ -263,11 +263,11 @@ async fn objects_and_parts_need_their_customer_key_over_rdma_and_http() {
             error_code_or_message(read_with_client(&client, ("bucket", "plain"), Range::All).await),
             "InvalidRequest"
         );
-        for (header, expected_code) in [
+        for (header_name, expected_code) in [
             ("x-amz-server-side-encryption", "InvalidArgument"),
             (ALGORITHM_HEADER, "InvalidRequest"),
         ] {
-            let headers = Headers(vec![(header.to_owned(), "AES256".to_owned())]);
+            let headers = Headers(vec![(header_name.to_owned(), "AES256".to_owned())]);
             let (body, options) = (
                 buffer_from_bytes(&client, b"x").await,
                 PutOptions {

@@ -455,7 +455,7 @@ async fn reads_are_not_direct_if_most_nodes_have_no_client_listener() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn node_admits_only_valid_tickets_and_accepts_no_messages() {
+async fn node_requires_a_valid_ticket_and_disconnects_clients_that_send_messages() {
     let cluster = Cluster::start_configured(3, configure_client_listeners).await;
     let endpoint = Endpoint::Shm(cluster.socket_path(0).with_extension("s3"));
     let handshake_key = ClusterKey::from_bytes(PUBLIC_HANDSHAKE_KEY);

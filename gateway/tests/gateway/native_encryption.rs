@@ -224,10 +224,7 @@ async fn either_side_can_require_encryption() {
 /// Starts a man-in-the-middle proxy that relays messages between a client and the gateway. The
 /// handshake key for client connections is public, so the proxy can set up an encrypted connection
 /// with each side.
-async fn start_reencrypting_proxy(
-    gateway_endpoint: Endpoint,
-    encryption: WireEncryption,
-) -> Endpoint {
+async fn start_mitm_proxy(gateway_endpoint: Endpoint, encryption: WireEncryption) -> Endpoint {
     let handshake_key = ClusterKey::from_bytes(PUBLIC_HANDSHAKE_KEY);
     let mut config = DomainConfig::new(Provider::Tcp, "in-between", handshake_key, 4 << 20);
     config.encryption = encryption;
@@ -271,8 +268,7 @@ async fn relay_messages(source: Connection, destination: Connection) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn login_detects_man_in_the_middle() {
     let rdma_server = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
-    let proxy_endpoint =
-        start_reencrypting_proxy(rdma_server.endpoint(Provider::Tcp), Always).await;
+    let proxy_endpoint = start_mitm_proxy(rdma_server.endpoint(Provider::Tcp), Always).await;
     let connect_error = Client::connect(single_attempt_config(proxy_endpoint, Auto))
         .await
         .err()
@@ -283,7 +279,7 @@ async fn login_detects_man_in_the_middle() {
     );
     // Without encryption, the login does not detect the proxy. The messages are still signed, but
     // the proxy can read them.
-    let proxy_endpoint = start_reencrypting_proxy(rdma_server.endpoint(Provider::Tcp), Never).await;
+    let proxy_endpoint = start_mitm_proxy(rdma_server.endpoint(Provider::Tcp), Never).await;
     drop(
         Client::connect(single_attempt_config(proxy_endpoint.clone(), Auto))
             .await

@@ -45,7 +45,7 @@ pub async fn model_with_bucket() -> Model {
     model
         .commit_cluster_command(ClusterCommand::CreateBucket {
             name: bucket_name,
-            owner: ALICE.0.into(),
+            owner_access_key: ALICE.0.into(),
             created_ms: 1,
         })
         .await
@@ -160,7 +160,7 @@ async fn login_requires_secret_key_and_failures_are_indistinguishable() {
         let date = current_utc_date();
         let (first_connection, client_greeting, server_greeting) =
             connect_unauthenticated(&domain, &rdma_server.endpoint(provider)).await;
-        let recorded_login = build_login_request(
+        let recorded_login_request = build_login_request(
             &derive_login_secrets(
                 &first_connection,
                 (&client_greeting, &server_greeting),
@@ -173,11 +173,11 @@ async fn login_requires_secret_key_and_failures_are_indistinguishable() {
         let (second_connection, ..) =
             connect_unauthenticated(&domain, &rdma_server.endpoint(provider)).await;
         assert!(matches!(
-            send_login(&second_connection, &recorded_login).await,
+            send_login(&second_connection, &recorded_login_request).await,
             Some(LoginResponse::Rejected(_))
         ));
         assert!(matches!(
-            send_login(&first_connection, &recorded_login).await,
+            send_login(&first_connection, &recorded_login_request).await,
             Some(LoginResponse::Accepted(_))
         ));
     }
@@ -202,7 +202,7 @@ async fn rejecting_unknown_user_takes_as_long_as_rejecting_wrong_secret() {
         let (connection, client_greeting, server_greeting) =
             connect_unauthenticated(&domain, &rdma_server.tcp_endpoint).await;
         let date = current_utc_date();
-        let login_message = build_login_request(
+        let login_request = build_login_request(
             &derive_login_secrets(
                 &connection,
                 (&client_greeting, &server_greeting),
@@ -214,7 +214,7 @@ async fn rejecting_unknown_user_takes_as_long_as_rejecting_wrong_secret() {
         );
         let started_at = Instant::now();
         assert!(matches!(
-            send_login(&connection, &login_message).await,
+            send_login(&connection, &login_request).await,
             Some(LoginResponse::Rejected(_))
         ));
         durations_by_case[case_index].push(started_at.elapsed());
@@ -845,11 +845,11 @@ async fn assert_granted_memory_zeroed(providers: &[Provider]) {
         let reply = loop {
             match raw_client.receive().await {
                 Some(ToClient::WriteHere {
-                    chunk_number: chunk_index,
+                    chunk_number,
                     remote,
                     ..
                 }) => {
-                    if chunk_index == 0 {
+                    if chunk_number == 0 {
                         raw_client
                             .connection
                             .write(
@@ -863,7 +863,7 @@ async fn assert_granted_memory_zeroed(providers: &[Provider]) {
                     raw_client
                         .send(&ToGateway::Written {
                             request_id: 1,
-                            chunk_number: chunk_index,
+                            chunk_number,
                         })
                         .await;
                 }
@@ -1031,7 +1031,7 @@ async fn victim() {
         )
         .await;
     let Some(ToClient::WriteHere {
-        chunk_number: chunk_index,
+        chunk_number,
         remote,
         ..
     }) = raw_client.receive().await
@@ -1041,13 +1041,13 @@ async fn victim() {
     let source_buffer = raw_client
         .copy_to_registered_buffer(&vec![5; remote.bytes as usize])
         .await;
-    let chunk_written_notice = raw_client.build_frame(&ToGateway::Written {
+    let written_frame = raw_client.build_frame(&ToGateway::Written {
         request_id: 1,
-        chunk_number: chunk_index,
+        chunk_number,
     });
     raw_client
         .connection
-        .post_write_then_send(source_buffer, remote, chunk_written_notice.into())
+        .post_write_then_send(source_buffer, remote, written_frame.into())
         .await
         .unwrap()
         .await

@@ -277,13 +277,13 @@ async fn handles_stay_readable_after_objects_are_repacked() {
         repacked_object_count += fixture.gateway.repack_group(group_id).await.unwrap();
     }
     assert!(repacked_object_count > 0);
-    let wait_for_release = async {
+    let release_future = async {
         while fixture.cluster.stripe_rows().await.len() > contents.len() - repacked_object_count / 2
         {
             sleep(Duration::from_millis(50)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(60), wait_for_release)
+    tokio::time::timeout(Duration::from_secs(60), release_future)
         .await
         .expect("open handles must not prevent the release of repacked stripes");
     fixture.cluster.stop_metadata().await;
@@ -436,13 +436,13 @@ async fn handle_limits_are_per_user_and_disconnect_releases_handles() {
         .rdma_server
         .connect_client(Provider::Shm, ALICE_CREDENTIALS)
         .await;
-    let alices_handle = open_handle(&alice_client, "small", true).await;
-    assert_eq!(alices_handle.mode(), ReadMode::Mapped);
+    let alice_handle = open_handle(&alice_client, "small", true).await;
+    assert_eq!(alice_handle.mode(), ReadMode::Mapped);
     eventually("the copy is withdrawn", || {
         large_handle.mode() == ReadMode::Request
     })
     .await;
-    assert_handle_reads_content(&alices_handle, &small_content).await;
+    assert_handle_reads_content(&alice_handle, &small_content).await;
     assert_eq!(
         fixture.handle_counter_value(|counters| &counters.rejected_opens),
         2
@@ -458,7 +458,7 @@ async fn handle_limits_are_per_user_and_disconnect_releases_handles() {
 
     // Closing Alice's handle frees her in-memory copy. Reads through the root user's handle then
     // make the gateway reload the evicted copy.
-    alices_handle.close().await;
+    alice_handle.close().await;
     assert_handle_reads_content(&large_handle, &large_content).await;
     let read_until_reloaded = async {
         while large_handle.mode() != ReadMode::Mapped {
@@ -513,14 +513,14 @@ async fn handles_without_one_sided_reads_never_return_another_version() {
         .rdma_server
         .connect_client(Provider::Tcp, ALICE_CREDENTIALS)
         .await;
-    let alices_handle = open_handle(&alice_client, "key", false).await;
+    let alice_handle = open_handle(&alice_client, "key", false).await;
     fixture.put_pseudo_random_object("key", 4, 5000).await;
     client.disconnect().await;
     assert_handle_reads_content(&handle, &content).await;
     // A disconnect releases Alice's handle. She cannot reopen it, because its version has been
     // replaced and she may read only current versions.
     alice_client.disconnect().await;
-    assert_eq!(read_error_code(&alices_handle).await, "StaleHandle");
+    assert_eq!(read_error_code(&alice_handle).await, "StaleHandle");
 
     let mut config = fixture
         .rdma_server

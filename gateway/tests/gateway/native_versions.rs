@@ -49,7 +49,7 @@ async fn list_all_version_pages(
         for entry in page.entries {
             let VersionEntry::Version {
                 key,
-                version: version_id,
+                version,
                 is_latest,
                 is_marker: is_delete_marker,
                 ..
@@ -59,7 +59,7 @@ async fn list_all_version_pages(
                     "ListObjectVersions returned a common prefix, although no delimiter was given"
                 )
             };
-            versions.push((key, version_id, is_latest, is_delete_marker));
+            versions.push((key, version, is_latest, is_delete_marker));
         }
         match page.next {
             Some(continuation_token) => options.from = From::Token(continuation_token),

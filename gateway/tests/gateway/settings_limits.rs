@@ -14,7 +14,7 @@ const TEAM_CREDENTIALS: (&str, &str) = ("team", "team-secret");
 /// `prefix_bytes` bytes.
 async fn put_lifecycle_rules(
     address: SocketAddr,
-    bucket: &str,
+    bucket_name: &str,
     prefix_bytes: usize,
 ) -> TestResponse {
     let rule_xml = |number: u32| {
@@ -27,10 +27,14 @@ async fn put_lifecycle_rules(
         "<LifecycleConfiguration>{}</LifecycleConfiguration>",
         (0..1000).map(rule_xml).collect::<String>()
     );
-    TestRequest::new("PUT", &format!("/{bucket}?lifecycle="), TEAM_CREDENTIALS)
-        .body(body)
-        .send(address)
-        .await
+    TestRequest::new(
+        "PUT",
+        &format!("/{bucket_name}?lifecycle="),
+        TEAM_CREDENTIALS,
+    )
+    .body(body)
+    .send(address)
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -34,12 +34,12 @@ impl CudaContext {
     /// that the CUDA driver is installed.
     pub(crate) fn open(device_ordinal: i32) -> Result<Arc<Self>, DeviceError> {
         result::init().with_call_name("cuInit")?;
-        let device = result::device::get(device_ordinal).with_call_name("cuDeviceGet")?;
+        let device_handle = result::device::get(device_ordinal).with_call_name("cuDeviceGet")?;
         // SAFETY: the driver has just returned the device.
-        let context_handle = unsafe { result::primary_ctx::retain(device) }
+        let context_handle = unsafe { result::primary_ctx::retain(device_handle) }
             .with_call_name("cuDevicePrimaryCtxRetain")?;
         Ok(Arc::new(Self {
-            device,
+            device: device_handle,
             context_handle,
         }))
     }
@@ -101,7 +101,7 @@ pub(super) struct KernelSource {
 #[derive(Debug)]
 pub(super) struct LoadedModule {
     pub(super) context: Arc<CudaContext>,
-    module: sys::CUmodule,
+    module_handle: sys::CUmodule,
 }
 
 // SAFETY: driver handles may be used from any thread.
@@ -117,14 +117,14 @@ impl LoadedModule {
         source: &KernelSource,
     ) -> Result<Self, DeviceError> {
         Ok(Self {
-            module: load_module(context.device, source)?,
+            module_handle: load_module(context.device, source)?,
             context: context.clone(),
         })
     }
 
     pub(super) fn find_function(&self, name: &str) -> Result<sys::CUfunction, DeviceError> {
         // SAFETY: the module is loaded.
-        unsafe { result::module::get_function(self.module, c_string(name)) }
+        unsafe { result::module::get_function(self.module_handle, c_string(name)) }
             .with_call_name("cuModuleGetFunction")
     }
 }
@@ -137,7 +137,7 @@ impl Drop for LoadedModule {
         };
         // SAFETY: the module was loaded in `new`. No handle from `find_function` outlives the
         // module, because every holder of such a handle also holds the module.
-        let _ = unsafe { result::module::unload(self.module) };
+        let _ = unsafe { result::module::unload(self.module_handle) };
     }
 }
 
@@ -145,7 +145,10 @@ fn c_string(text: &str) -> CString {
     CString::new(text).unwrap_or_default()
 }
 
-fn load_module(device: sys::CUdevice, source: &KernelSource) -> Result<sys::CUmodule, DeviceError> {
+fn load_module(
+    device_handle: sys::CUdevice,
+    source: &KernelSource,
+) -> Result<sys::CUmodule, DeviceError> {
     let load_ptx = |ptx: &str| {
         let ptx_string = c_string(ptx);
         // SAFETY: the PTX is NUL-terminated, and the driver no longer needs it after the call
@@ -161,7 +164,7 @@ fn load_module(device: sys::CUdevice, source: &KernelSource) -> Result<sys::CUmo
         error = %ptx_error,
         "the CUDA driver rejected the bundled PTX; compiling the GPU kernels from source"
     );
-    let device_info = super::probe::device_info(device)?;
+    let device_info = super::probe::device_info(device_handle)?;
     let (major, minor) = device_info.compute_capability;
     let compile_options = CompileOptions {
         options: vec![format!("--gpu-architecture=compute_{major}{minor}")],

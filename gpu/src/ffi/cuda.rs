@@ -30,13 +30,13 @@ pub(crate) struct CudaSlot {
     module: Arc<KernelModule>,
     /// Shard size of the stripe that the slot currently holds.
     shard_bytes: usize,
-    output_count: usize,
+    output_shard_count: usize,
 }
 
 impl CudaDevice {
     /// Creates the device's streams. Must be called on the thread that will use the device.
     pub(crate) fn new(module: &Arc<KernelModule>) -> Result<Self, DeviceError> {
-        module.make_current()?;
+        module.make_context_current()?;
         let lane_streams = (0..LANE_COUNT)
             .map(|_| Stream::new(module.context()))
             .collect::<Result<_, _>>()?;
@@ -56,14 +56,14 @@ impl Slot for CudaSlot {
     fn outputs(&self) -> &[u8] {
         let output_offset = DATA_SHARDS * self.shard_bytes;
         self.host_memory
-            .get(output_offset..output_offset + self.output_count * self.shard_bytes)
+            .get(output_offset..output_offset + self.output_shard_count * self.shard_bytes)
             .unwrap_or_default()
     }
 }
 
 impl Drop for CudaSlot {
     fn drop(&mut self) {
-        let _ = self.module.make_current();
+        let _ = self.module.make_context_current();
         // SAFETY: the memory was allocated in `allocate_slot`, and a slot is dropped only when no
         // batch uses it.
         let _ = unsafe { result::free_sync(self.device_address) };
@@ -88,7 +88,7 @@ impl Device for CudaDevice {
             device_address,
             module: self.module.clone(),
             shard_bytes: 0,
-            output_count: 0,
+            output_shard_count: 0,
         })
     }
 
@@ -114,12 +114,12 @@ impl Device for CudaDevice {
                 host_memory,
                 device_address,
                 shard_bytes,
-                output_count,
+                output_shard_count,
                 ..
             } = &mut job.slot;
             let output_offset = DATA_SHARDS * *shard_bytes;
             let destination =
-                &mut host_memory[output_offset..output_offset + *output_count * *shard_bytes];
+                &mut host_memory[output_offset..output_offset + *output_shard_count * *shard_bytes];
             // SAFETY: the destination belongs to the slot. The batch holds the slot until the copy
             // has completed. If the device fails, the slot is leaked.
             unsafe {
@@ -130,7 +130,7 @@ impl Device for CudaDevice {
                 )?;
             };
         }
-        stream.record_event()
+        stream.record_completion_event()
     }
 
     fn is_done(&mut self, lane_index: usize) -> Result<bool, DeviceError> {
@@ -148,21 +148,21 @@ fn copy_sources_to_device(
     let StripeJob {
         work,
         shard_bytes,
-        input_locations,
+        source_locations,
         slot,
     } = job;
-    (slot.shard_bytes, slot.output_count) = (*shard_bytes, work.output_indices().len());
+    (slot.shard_bytes, slot.output_shard_count) = (*shard_bytes, work.output_indices().len());
     let mut source_index = 0;
     while source_index < DATA_SHARDS {
         let destination_address = slot.device_address + (source_index * *shard_bytes) as u64;
-        let (source_ptr, shard_count) = match input_locations[source_index] {
+        let (source_ptr, shard_count) = match source_locations[source_index] {
             InputLocation::Registered(registered_slice) => {
                 (registered_slice.address as *const u8, 1)
             }
             InputLocation::Staged => {
-                let adjacent_staged_shards = input_locations[source_index..]
+                let adjacent_staged_shards = source_locations[source_index..]
                     .iter()
-                    .take_while(|input| matches!(input, InputLocation::Staged));
+                    .take_while(|location| matches!(location, InputLocation::Staged));
                 (
                     slot.host_memory[source_index * *shard_bytes..].as_ptr(),
                     adjacent_staged_shards.count(),

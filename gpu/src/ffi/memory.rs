@@ -105,7 +105,7 @@ struct HostRegistration {
 
 impl Drop for HostRegistration {
     fn drop(&mut self) {
-        let _ = self.module.make_current();
+        let _ = self.module.make_context_current();
         // SAFETY: the memory was registered at that address. It is still mapped, because the owner
         // is dropped only afterwards.
         let _ = unsafe { sys::cuMemHostUnregister(self.start_address as *mut _) };
@@ -125,7 +125,7 @@ pub(crate) fn register(
     start_address: usize,
     size_bytes: usize,
 ) -> Result<(), DeviceError> {
-    module.make_current()?;
+    module.make_context_current()?;
     // SAFETY: the call either pins pages of this process or fails. It does not access their
     // contents.
     unsafe {
@@ -163,7 +163,7 @@ pub struct DeviceMemory {
 impl DeviceMemory {
     /// Allocates device memory.
     pub(crate) fn new(module: &Arc<KernelModule>, size_bytes: usize) -> Result<Self, DeviceError> {
-        module.make_current()?;
+        module.make_context_current()?;
         let stream = Stream::new(module.context())?;
         // SAFETY: a context is current.
         let start_address =
@@ -188,7 +188,7 @@ impl DeviceMemory {
         size_bytes: usize,
     ) -> Result<Self, DeviceError> {
         catch_driver_panic(|| {
-            module.make_current()?;
+            module.make_context_current()?;
             Ok(Self {
                 stream: Stream::new(module.context())?,
                 module: module.clone(),
@@ -304,7 +304,7 @@ impl DeviceMemory {
                 bytes: self.size_bytes,
             });
         }
-        self.module.make_current()?;
+        self.module.make_context_current()?;
         let stripe_bytes = (shard_bytes * TOTAL_SHARDS) as u64;
         let stripes: Vec<Stripe> = (0..stripe_count as u64)
             .map(|stripe_index| {
@@ -349,14 +349,14 @@ impl DeviceMemory {
                 bytes: self.size_bytes,
             });
         }
-        self.module.make_current()
+        self.module.make_context_current()
     }
 }
 
 impl Drop for DeviceMemory {
     fn drop(&mut self) {
         if self.free_on_drop {
-            let _ = self.module.make_current();
+            let _ = self.module.make_context_current();
             // SAFETY: the memory was allocated in `new`. Before freeing it, the driver waits for
             // any kernel or copy that still uses it.
             let _ = unsafe { result::free_sync(self.start_address) };

@@ -15,7 +15,7 @@ use crate::work::{
     Kernel, KernelLaunch, Stripe, StripeOperation, THREADS_PER_BLOCK, split_into_launches,
 };
 
-const ERASURE_KERNELS: KernelSource = KernelSource {
+const ERASURE_KERNEL_SOURCE: KernelSource = KernelSource {
     text: include_str!("../kernel/code.cu"),
     ptx: include_str!("../kernel/code.ptx"),
 };
@@ -42,7 +42,7 @@ impl KernelModule {
         let device_name =
             result::device::get_name(context.device).with_call_name("cuDeviceGetName")?;
         context.make_current()?;
-        let loaded_module = LoadedModule::new(&context, &ERASURE_KERNELS)?;
+        let loaded_module = LoadedModule::new(&context, &ERASURE_KERNEL_SOURCE)?;
         let mut kernel_functions = [ptr::null_mut(); _];
         for (kernel, function) in Kernel::ALL.into_iter().zip(&mut kernel_functions) {
             *function = loaded_module.find_function(kernel.name())?;
@@ -65,7 +65,7 @@ impl KernelModule {
     }
 
     /// Makes the kernels' CUDA context current on the calling thread.
-    pub(crate) fn make_current(&self) -> Result<(), DeviceError> {
+    pub(crate) fn make_context_current(&self) -> Result<(), DeviceError> {
         self.context().make_current()
     }
 }
@@ -76,7 +76,7 @@ impl KernelModule {
 pub(crate) struct Stream {
     context: Arc<CudaContext>,
     handle: sys::CUstream,
-    end_event: sys::CUevent,
+    completion_event: sys::CUevent,
 }
 
 // SAFETY: driver handles may be used from any thread.
@@ -90,10 +90,11 @@ impl Stream {
         let mut new_stream = Self {
             context: context.clone(),
             handle,
-            end_event: ptr::null_mut(),
+            completion_event: ptr::null_mut(),
         };
-        new_stream.end_event = result::event::create(sys::CUevent_flags::CU_EVENT_DISABLE_TIMING)
-            .with_call_name("cuEventCreate")?;
+        new_stream.completion_event =
+            result::event::create(sys::CUevent_flags::CU_EVENT_DISABLE_TIMING)
+                .with_call_name("cuEventCreate")?;
         Ok(new_stream)
     }
 
@@ -175,10 +176,10 @@ impl Stream {
         for KernelLaunch {
             block_count,
             stripes,
-            batch,
+            stripes_parameter,
         } in split_into_launches(stripes)
         {
-            let batch_parameter = (&raw const *batch).cast_mut().cast::<c_void>();
+            let batch_parameter = (&raw const *stripes_parameter).cast_mut().cast::<c_void>();
             let mut all_parameters = [
                 batch_parameter,
                 coefficient_words.as_ptr().cast_mut().cast::<c_void>(),
@@ -222,18 +223,18 @@ impl Stream {
         .with_call_name("cuLaunchKernel")
     }
 
-    /// Queues `end_event` on the stream. The event fires when everything launched so far has
+    /// Queues `completion_event` on the stream. The event fires when everything launched so far has
     /// completed.
-    pub(crate) fn record_event(&self) -> Result<(), DeviceError> {
+    pub(crate) fn record_completion_event(&self) -> Result<(), DeviceError> {
         // SAFETY: the event and the stream live as long as `self`.
-        unsafe { result::event::record(self.end_event, self.handle) }
+        unsafe { result::event::record(self.completion_event, self.handle) }
             .with_call_name("cuEventRecord")
     }
 
-    /// Whether everything that was launched before the last `record_event` has completed.
+    /// Whether everything that was launched before the last `record_completion_event` has completed.
     pub(crate) fn is_done(&self) -> Result<bool, DeviceError> {
         // SAFETY: the event is alive as long as `self`.
-        match unsafe { result::event::query(self.end_event) } {
+        match unsafe { result::event::query(self.completion_event) } {
             Err(error) if error.0 == sys::CUresult::CUDA_ERROR_NOT_READY => Ok(false),
             result => result.map(|()| true).with_call_name("cuEventQuery"),
         }
@@ -241,7 +242,7 @@ impl Stream {
 
     /// Busy-waits until everything launched so far has completed, for at most `timeout`.
     pub(crate) fn finish(&self, timeout: std::time::Duration) -> Result<(), DeviceError> {
-        self.record_event()?;
+        self.record_completion_event()?;
         let started_at = Instant::now();
         while !self.is_done()? {
             if started_at.elapsed() > timeout {
@@ -261,8 +262,8 @@ impl Drop for Stream {
         // SAFETY: both handles were created in `new`. If the stream is still busy, the driver
         // defers destroying it.
         unsafe {
-            if !self.end_event.is_null() {
-                let _ = result::event::destroy(self.end_event);
+            if !self.completion_event.is_null() {
+                let _ = result::event::destroy(self.completion_event);
             }
             let _ = result::stream::destroy(self.handle);
         }

@@ -163,7 +163,7 @@ impl Device for HostDevice {
         let mut slot_addresses = Vec::new();
         for job in jobs.iter_mut() {
             assert!(
-                job.input_locations
+                job.source_locations
                     .iter()
                     .all(|input| matches!(input, InputLocation::Staged)),
                 "the mock GPU device cannot read source shards from registered memory"
@@ -178,7 +178,7 @@ impl Device for HostDevice {
             for KernelLaunch {
                 block_count,
                 stripes,
-                batch,
+                stripes_parameter,
             } in split_into_launches(&stripes)
             {
                 let kernel = self.kernels.0[operation.kernel as usize];
@@ -188,7 +188,7 @@ impl Device for HostDevice {
                     kernel(
                         block_count,
                         stripes,
-                        (&raw const *batch).cast(),
+                        (&raw const *stripes_parameter).cast(),
                         coefficient_words.as_ptr().cast(),
                     );
                 };

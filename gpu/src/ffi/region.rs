@@ -25,12 +25,12 @@ use super::DriverResultExt;
 use super::probe::driver_is_present;
 use super::worker::DeviceWorker;
 use crate::device::{DeviceError, call_with_timeout, catch_driver_panic};
-use crate::digest::{SUBTREE_BYTES, finish_digest, subtree_count};
+use crate::digest::{SUBTREE_BYTES, device_subtree_count, finish_digest};
 use crate::selector::STARTUP_TIMEOUT;
 
 /// Polling interval while waiting for an application's CUDA stream, which may have seconds of work
 /// queued.
-const POLL_INTERVAL: Duration = Duration::from_micros(50);
+const STREAM_POLL_INTERVAL: Duration = Duration::from_micros(50);
 /// Required alignment of memory that is hashed on the GPU. The BLAKE3 kernels load vectors of this
 /// size.
 const HASH_ALIGN_BYTES: u64 = 16;
@@ -120,7 +120,7 @@ impl CudaDevices {
     /// Validates `memory` with the driver, and returns it as a region. If [`CudaMemory::filled_by`]
     /// returns a stream, also waits for the work that is pending on that stream.
     pub fn region(&self, memory: impl CudaMemory) -> Result<CudaRegion, PointerError> {
-        let (address, bytes) = (memory.address(), memory.bytes());
+        let (address, size_bytes) = (memory.address(), memory.bytes());
         let pointer_info = call_with_timeout(STARTUP_TIMEOUT.scaled(), move || {
             // Cache a successful check, because searching for the driver's library is slow.
             static DRIVER_LOADED: OnceLock<()> = OnceLock::new();
@@ -133,7 +133,7 @@ impl CudaDevices {
                 DRIVER_LOADED.get_or_init(|| ());
             }
             result::init().with_call_name("cuInit")?;
-            Ok(validate_device_range(address, bytes))
+            Ok(validate_device_range(address, size_bytes))
         })??;
         let worker = self.get_or_create_worker(pointer_info.owning_device_ordinal)?;
         let region = CudaRegion {
@@ -141,22 +141,22 @@ impl CudaDevices {
             pointer_info,
             memory: Arc::new(memory),
         };
-        catch_driver_panic(|| region.wait_for_pending_work())?;
+        catch_driver_panic(|| region.wait_for_application_stream())?;
         Ok(region)
     }
 
-    fn get_or_create_worker(&self, ordinal: i32) -> Result<Arc<DeviceWorker>, DeviceError> {
+    fn get_or_create_worker(&self, device_ordinal: i32) -> Result<Arc<DeviceWorker>, DeviceError> {
         let mut workers_by_ordinal = self.workers_by_ordinal.lock();
         if let Some((_, worker)) = workers_by_ordinal
             .iter()
-            .find(|(cached_ordinal, _)| *cached_ordinal == ordinal)
+            .find(|(cached_ordinal, _)| *cached_ordinal == device_ordinal)
         {
             return Ok(worker.clone());
         }
         let worker = Arc::new(call_with_timeout(STARTUP_TIMEOUT.scaled(), move || {
-            DeviceWorker::new(ordinal)
+            DeviceWorker::new(device_ordinal)
         })?);
-        workers_by_ordinal.push((ordinal, worker.clone()));
+        workers_by_ordinal.push((device_ordinal, worker.clone()));
         Ok(worker)
     }
 }
@@ -228,9 +228,9 @@ impl CudaRegion {
     /// it directly. Fails if the driver cannot export the memory. Also fails if
     /// [`CudaRegion::blake3`] could not hash it, for example because it is not aligned to 16 bytes.
     pub fn export_dma_buf(&self) -> Result<DmaBuf, DmaBufExportError> {
-        let not_shared_error = |reason: &str| Err(DmaBufExportError(reason.to_owned()));
+        let export_error = |reason: &str| Err(DmaBufExportError(reason.to_owned()));
         if self.pointer_info.is_managed {
-            return not_shared_error(
+            return export_error(
                 "CUDA managed memory cannot be exported as a DMA-BUF, because it can migrate between device and \
                  host",
             );
@@ -240,23 +240,23 @@ impl CudaRegion {
             .context
             .matches(self.pointer_info.context_handle as sys::CUcontext)
         {
-            return not_shared_error(
+            return export_error(
                 "the GPU memory does not belong to the device's primary CUDA context",
             );
         }
         if !self.address().is_multiple_of(HASH_ALIGN_BYTES) {
-            return not_shared_error("the GPU memory is not aligned to 16 bytes");
+            return export_error("the GPU memory is not aligned to 16 bytes");
         }
         let dma_buf_attribute = DeviceAttribute::CU_DEVICE_ATTRIBUTE_DMA_BUF_SUPPORTED;
         if catch_driver_panic(|| self.worker.context.device_attribute(dma_buf_attribute))? == 0 {
-            return not_shared_error(
+            return export_error(
                 "the CUDA driver does not support DMA-BUF, which requires Linux 5.12 and NVIDIA's open \
                  kernel modules",
             );
         }
         self.flush_rdma_writes()?;
         Ok(catch_driver_panic(|| {
-            self.worker.ensure_digest_kernels_loaded()?;
+            self.worker.ensure_blake3_kernels_loaded()?;
             export_dma_buf(&self.worker, self.address(), self.bytes())
         })?)
     }
@@ -289,15 +289,15 @@ impl CudaRegion {
     /// address must be a multiple of 16.
     pub fn blake3(&self, range: Range<usize>) -> Result<[u8; 32], PointerError> {
         let source_address = self.checked_range_address(range.clone())?;
-        let leading_subtree_count = subtree_count(range.len());
+        let subtree_count_on_device = device_subtree_count(range.len());
         // SAFETY: the range is within the region, whose owner keeps it allocated.
         let chaining_values = catch_driver_panic(|| unsafe {
             self.worker
-                .hash_subtrees(source_address, leading_subtree_count)
+                .hash_subtrees(source_address, subtree_count_on_device)
         })?;
-        let mut last_subtree = vec![0; range.len() - leading_subtree_count * SUBTREE_BYTES];
+        let mut last_subtree = vec![0; range.len() - subtree_count_on_device * SUBTREE_BYTES];
         self.read(
-            range.start + leading_subtree_count * SUBTREE_BYTES,
+            range.start + subtree_count_on_device * SUBTREE_BYTES,
             &mut last_subtree,
         )?;
         Ok(finish_digest(chaining_values, &last_subtree))
@@ -316,7 +316,7 @@ impl CudaRegion {
         Ok(address + range.start as u64)
     }
 
-    fn wait_for_pending_work(&self) -> Result<(), DeviceError> {
+    fn wait_for_application_stream(&self) -> Result<(), DeviceError> {
         let Some(stream_handle) = self.memory.filled_by() else {
             return Ok(());
         };
@@ -330,7 +330,7 @@ impl CudaRegion {
                 {
                     return Err(DeviceError::Hung(started_at.elapsed()));
                 }
-                sys::CUresult::CUDA_ERROR_NOT_READY => std::thread::sleep(POLL_INTERVAL),
+                sys::CUresult::CUDA_ERROR_NOT_READY => std::thread::sleep(STREAM_POLL_INTERVAL),
                 status => return status.result().with_call_name("cuStreamQuery"),
             }
         }

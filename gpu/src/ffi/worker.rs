@@ -26,7 +26,7 @@ use crate::device::DeviceError;
 use crate::digest::{SUBTREE_BYTES, SUBTREE_LEVELS};
 use crate::work::THREADS_PER_BLOCK;
 
-const DIGEST_KERNELS: KernelSource = KernelSource {
+const BLAKE3_KERNEL_SOURCE: KernelSource = KernelSource {
     text: include_str!("../kernel/digest.cu"),
     ptx: include_str!("../kernel/digest.ptx"),
 };
@@ -56,17 +56,17 @@ struct TreeLevelParameters {
 }
 
 /// The kernels of `kernel/digest.cu`.
-struct DigestKernels {
+struct Blake3Kernels {
     chunk_kernel: sys::CUfunction,
     parent_kernel: sys::CUfunction,
     _module: LoadedModule,
 }
 
 // SAFETY: driver handles may be used from any thread.
-unsafe impl Send for DigestKernels {}
+unsafe impl Send for Blake3Kernels {}
 // SAFETY: driver handles may be used from several threads at once; the driver synchronises
 // internally.
-unsafe impl Sync for DigestKernels {}
+unsafe impl Sync for Blake3Kernels {}
 
 /// Device memory for chaining values.
 struct ChainingValueBuffer {
@@ -111,7 +111,7 @@ struct Lane {
 impl Lane {
     /// Waits for all launched work.
     fn wait_for_completion(&self) -> Result<(), DeviceError> {
-        self.stream.record_event()?;
+        self.stream.record_completion_event()?;
         let started_at = Instant::now();
         while !self.stream.is_done()? {
             match started_at.elapsed() {
@@ -130,7 +130,7 @@ impl Lane {
 pub(super) struct DeviceWorker {
     pub(super) context: Arc<CudaContext>,
     idle_lanes: Mutex<Vec<Lane>>,
-    digest_kernels: OnceLock<Result<DigestKernels, DeviceError>>,
+    blake3_kernels: OnceLock<Result<Blake3Kernels, DeviceError>>,
 }
 
 impl DeviceWorker {
@@ -139,7 +139,7 @@ impl DeviceWorker {
         Ok(Self {
             context,
             idle_lanes: Mutex::default(),
-            digest_kernels: OnceLock::new(),
+            blake3_kernels: OnceLock::new(),
         })
     }
 
@@ -153,19 +153,19 @@ impl DeviceWorker {
         destination: &mut [u8],
     ) -> Result<(), DeviceError> {
         self.with_lane(|lane| {
-            for (step_index, step_bytes) in destination.chunks_mut(STAGING_BYTES).enumerate() {
+            for (step_index, step_data) in destination.chunks_mut(STAGING_BYTES).enumerate() {
                 let step_address = source_address + (step_index * STAGING_BYTES) as u64;
-                // SAFETY: the staging buffer is at least as large as `step_bytes`, and lives until the
+                // SAFETY: the staging buffer is at least as large as `step_data`, and lives until the
                 // copy completes.
                 unsafe {
                     lane.stream.copy_to_host(
                         lane.staging_buffer.as_mut_ptr(),
                         step_address,
-                        step_bytes.len(),
+                        step_data.len(),
                     )?;
                 };
                 lane.wait_for_completion()?;
-                step_bytes.copy_from_slice(&lane.staging_buffer[..step_bytes.len()]);
+                step_data.copy_from_slice(&lane.staging_buffer[..step_data.len()]);
             }
             Ok(())
         })
@@ -181,16 +181,16 @@ impl DeviceWorker {
         source: &[u8],
     ) -> Result<(), DeviceError> {
         self.with_lane(|lane| {
-            for (step_index, step_bytes) in source.chunks(STAGING_BYTES).enumerate() {
+            for (step_index, step_data) in source.chunks(STAGING_BYTES).enumerate() {
                 let step_address = destination_address + (step_index * STAGING_BYTES) as u64;
-                lane.staging_buffer[..step_bytes.len()].copy_from_slice(step_bytes);
+                lane.staging_buffer[..step_data.len()].copy_from_slice(step_data);
                 // SAFETY: the staging buffer holds the bytes to copy, and lives until the copy
                 // completes.
                 unsafe {
                     lane.stream.copy_to_device(
                         step_address,
                         lane.staging_buffer.as_ptr(),
-                        step_bytes.len(),
+                        step_data.len(),
                     )?;
                 };
                 lane.wait_for_completion()?;
@@ -200,7 +200,7 @@ impl DeviceWorker {
     }
 
     /// Loads the BLAKE3 kernels if necessary, and fails if they cannot be loaded.
-    pub(super) fn ensure_digest_kernels_loaded(&self) -> Result<(), DeviceError> {
+    pub(super) fn ensure_blake3_kernels_loaded(&self) -> Result<(), DeviceError> {
         self.get_or_load_kernels().map(drop)
     }
 
@@ -262,21 +262,21 @@ impl DeviceWorker {
         })
     }
 
-    fn get_or_load_kernels(&self) -> Result<&DigestKernels, DeviceError> {
+    fn get_or_load_kernels(&self) -> Result<&Blake3Kernels, DeviceError> {
         let load_kernels = || {
             let _context_guard = self.context.enter_scoped()?;
-            let module = LoadedModule::new(&self.context, &DIGEST_KERNELS)?;
+            let module = LoadedModule::new(&self.context, &BLAKE3_KERNEL_SOURCE)?;
             let (chunk_kernel, parent_kernel) = (
                 module.find_function("chunks")?,
                 module.find_function("parents")?,
             );
-            Ok(DigestKernels {
+            Ok(Blake3Kernels {
                 chunk_kernel,
                 parent_kernel,
                 _module: module,
             })
         };
-        self.digest_kernels
+        self.blake3_kernels
             .get_or_init(load_kernels)
             .as_ref()
             .map_err(Clone::clone)
@@ -321,7 +321,7 @@ impl DeviceWorker {
 /// start of a [`ChainingValueBuffer`].
 unsafe fn launch_subtree_hashing(
     lane: &Lane,
-    kernels: &DigestKernels,
+    kernels: &Blake3Kernels,
     input_address: u64,
     chaining_value_buffer_address: u64,
     (first_subtree_index, subtree_count): (usize, usize),

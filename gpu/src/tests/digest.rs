@@ -6,7 +6,7 @@ use crate::digest::{SUBTREE_BYTES, SUBTREE_LEVELS, finish_digest};
 use crate::work::THREADS_PER_BLOCK;
 use blake3::hazmat::HasherExt as _;
 
-const DIGEST_PTX: &str = include_str!("../kernel/digest.ptx");
+const BLAKE3_PTX: &str = include_str!("../kernel/digest.ptx");
 /// Base address of the simulated device memory.
 const BASE_ADDRESS: u64 = 1 << 32;
 
@@ -20,24 +20,20 @@ impl VectorMemory for SimulatedMemory {
     }
 }
 
-fn run_tree_level(
-    kernel: &ParsedKernel,
-    tree_level_fields: [u64; 4],
-    memory: &mut SimulatedMemory,
-) {
-    let tree_level_bytes: Vec<u8> = tree_level_fields
+fn run_tree_level(kernel: &ParsedKernel, parameter_fields: [u64; 4], memory: &mut SimulatedMemory) {
+    let parameter_bytes: Vec<u8> = parameter_fields
         .into_iter()
         .flat_map(u64::to_le_bytes)
         .collect();
-    let block_count = tree_level_fields[3].div_ceil(u64::from(THREADS_PER_BLOCK)) as u32;
-    kernel.run_grid((block_count, 1), &[&tree_level_bytes, &[]], memory);
+    let block_count = parameter_fields[3].div_ceil(u64::from(THREADS_PER_BLOCK)) as u32;
+    kernel.run_grid((block_count, 1), &[&parameter_bytes, &[]], memory);
 }
 
 #[test]
 fn ptx_chaining_values_match_blake3() {
     let (chunk_kernel, parent_kernel) = (
-        ParsedKernel::parse(DIGEST_PTX, "chunks"),
-        ParsedKernel::parse(DIGEST_PTX, "parents"),
+        ParsedKernel::parse(BLAKE3_PTX, "chunks"),
+        ParsedKernel::parse(BLAKE3_PTX, "parents"),
     );
     let input: Vec<u8> = (0..3 * SUBTREE_BYTES)
         .map(|index| ((index * 31) >> 3) as u8)

@@ -34,7 +34,7 @@ fn check_batch(
             StripeJob {
                 work: operation.clone(),
                 shard_bytes,
-                input_locations: [InputLocation::Staged; 10],
+                source_locations: [InputLocation::Staged; 10],
                 slot,
             }
         })

@@ -106,13 +106,13 @@ impl ParsedKernel {
             {
                 return Operand::Immediate(value);
             }
-            if let Some(value) = token
+            if let Some(operand) = token
                 .parse::<i64>()
                 .ok()
                 .map(|value| Operand::Immediate(value as u64))
                 .or(parse_parameter(token))
             {
-                return value;
+                return operand;
             }
             assert!(token.starts_with('%'), "unknown PTX operand {token:?}");
             register_count += 1;
@@ -147,9 +147,9 @@ impl ParsedKernel {
                         .and_then(|token| token.strip_suffix(']'))
                     {
                         Some(address_text) => {
-                            let (base_token, offset) =
+                            let (base_token, offset_text) =
                                 address_text.split_once('+').unwrap_or((address_text, "0"));
-                            let offset = offset.parse().unwrap();
+                            let offset = offset_text.parse().unwrap();
                             match parse_operand(base_token) {
                                 Operand::Register(base_register) => {
                                     Operand::Memory(base_register, offset)
@@ -400,12 +400,12 @@ impl Device for PtxDevice {
             for KernelLaunch {
                 block_count,
                 stripes,
-                batch,
+                stripes_parameter,
             } in split_into_launches(&stripes)
             {
                 parsed_kernel.run_grid(
                     (block_count, stripes),
-                    &[&batch.bytes(), &coefficient_bytes],
+                    &[&stripes_parameter.bytes(), &coefficient_bytes],
                     jobs,
                 );
             }

@@ -33,7 +33,7 @@ enum Fault {
     PollFails,
     NeverDone,
     LaunchHangs,
-    Panics,
+    LaunchPanics,
     /// Flips a bit in the last output byte.
     WrongBit,
     /// Writes no output.
@@ -91,7 +91,7 @@ impl Device for FaultyDevice {
         };
         match self.fault_switch.get() {
             Fault::LaunchFails => return Err(launch_error()),
-            Fault::Panics => std::panic::panic_any("no cuFoo"),
+            Fault::LaunchPanics => std::panic::panic_any("no cuFoo"),
             Fault::LaunchHangs => {
                 let guard = self.fault_switch.0.lock().unwrap();
                 drop(
@@ -144,11 +144,11 @@ fn faulty_codec(
 )> {
     let kernels = host_kernels()?;
     let fault_switch = Arc::new(FaultSwitch(Mutex::new(fault), Condvar::new()));
-    let device_switch = fault_switch.clone();
+    let device_fault_switch = fault_switch.clone();
     let open_device = move || {
         Ok(FaultyDevice {
             inner_device: HostDevice::new(kernels),
-            fault_switch: device_switch,
+            fault_switch: device_fault_switch,
             launched_at: Instant::now(),
         })
     };
@@ -246,7 +246,7 @@ fn healthy_device_is_used() {
     assert_eq!(
         (
             counter_value(&counters.stripes),
-            counter_value(&counters.cpu_fallback_stripes)
+            counter_value(&counters.gpu_failed_stripes)
         ),
         (72, 0)
     );
@@ -269,7 +269,7 @@ fn device_faults_are_invisible_to_callers() {
         (Fault::NeverDone, "the GPU timed out after"),
         (Fault::LaunchHangs, "the GPU timed out after"),
         (
-            Fault::Panics,
+            Fault::LaunchPanics,
             "the CUDA driver is missing or too old: no cuFoo",
         ),
         (Fault::WrongBit, "kernel encode returned incorrect data"),
@@ -298,7 +298,7 @@ fn device_faults_are_invisible_to_callers() {
                 "{fault:?}: {failure_message}"
             );
             assert!(
-                (1..=4).contains(&counter_value(&counters.cpu_fallback_stripes)),
+                (1..=4).contains(&counter_value(&counters.gpu_failed_stripes)),
                 "{fault:?}"
             );
             // The device stays disabled even if it would work again.
@@ -310,7 +310,8 @@ fn device_faults_are_invisible_to_callers() {
                 "{fault:?}"
             );
             assert!(
-                !codec.engine().has_free_slot() && counter_value(&counters.declined_stripes) >= 2
+                !codec.engine().has_free_slot()
+                    && counter_value(&counters.gpu_unavailable_stripes) >= 2
             );
         }
     }
@@ -343,7 +344,7 @@ fn stripes_are_batched_only_when_all_lanes_are_busy() {
         wait_until(|| !engine.has_free_slot());
         // This stripe is encoded on the CPU, since the device holds all slots.
         check_encode(&codec, &shards).unwrap();
-        assert_eq!(counter_value(&counters.declined_stripes), 1);
+        assert_eq!(counter_value(&counters.gpu_unavailable_stripes), 1);
         // Give the threads that hold slots time to submit their jobs.
         thread::sleep(Duration::from_millis(100));
         fault_switch.set(Fault::None);
@@ -473,7 +474,7 @@ fn selection_follows_measured_costs() {
     assert_eq!(
         (
             counter_value(&counters.stripes),
-            counter_value(&counters.cpu_fallback_stripes),
+            counter_value(&counters.gpu_failed_stripes),
             counter_value(&counters.direct_cpu_stripes)
         ),
         (1, 1, 4)
@@ -482,7 +483,7 @@ fn selection_follows_measured_costs() {
 
 #[test]
 fn selector_compares_cpu_time_when_all_cores_are_encoding() {
-    for (processor_count, expected_device_stripes) in [(1, 1), (2, 0)] {
+    for (processor_count, expected_offloaded_count) in [(1, 1), (2, 0)] {
         let Some((codec, counters, _fault_switch)) = faulty_codec(Fault::None, TEST_BATCH_TIMEOUT)
         else {
             return;
@@ -504,7 +505,7 @@ fn selector_compares_cpu_time_when_all_cores_are_encoding() {
         check_encode(&selector, &random_stripe(8192, 6)).unwrap();
         assert_eq!(
             counter_value(&counters.stripes),
-            expected_device_stripes,
+            expected_offloaded_count,
             "wrong number of offloaded stripes with {processor_count} processors"
         );
     }

@@ -212,15 +212,18 @@ pub fn cpu_and_device_are_both_measured() {
 }
 
 /// Runs the benchmark behind `tenfour bench encode`.
-pub fn benchmark_returns_rows() {
+pub fn benchmark_returns_results() {
     let gpu = open_gpu();
-    let rows = gpu.bench(&[64 << 10], Duration::from_millis(20)).unwrap();
-    for row in &rows {
-        println!("{row:?}");
+    let results = gpu.bench(&[64 << 10], Duration::from_millis(20)).unwrap();
+    for result in &results {
+        println!("{result:?}");
         assert!(
-            row.gb_per_s > 0.0 && row.of_copy_bandwidth.is_none_or(|fraction| fraction > 0.0),
-            "{row:?}"
+            result.gb_per_s > 0.0
+                && result
+                    .of_copy_bandwidth
+                    .is_none_or(|fraction| fraction > 0.0),
+            "{result:?}"
         );
     }
-    assert_eq!((rows.len(), gpu.failure()), (11, None));
+    assert_eq!((results.len(), gpu.failure()), (11, None));
 }

@@ -116,7 +116,7 @@ impl AwsKms {
 
     fn signed_request_headers(
         &self,
-        url: &str,
+        base_url: &str,
         credentials: &Credentials<'_>,
         operation: &str,
         body: &str,
@@ -125,8 +125,8 @@ impl AwsKms {
         let timestamp = OffsetDateTime::now_utc()
             .format(&timestamp_format)
             .unwrap_or_default();
-        let url: Uri = url.parse().unwrap_or_default();
-        let host = url
+        let base_uri: Uri = base_url.parse().unwrap_or_default();
+        let host = base_uri
             .authority()
             .map_or("", hyper::http::uri::Authority::as_str);
         let amz_target = format!("TrentService.{operation}");
@@ -157,7 +157,7 @@ impl AwsKms {
             region: &self.region,
             service: "kms",
         };
-        let path = format!("{}/", url.path().trim_end_matches('/'));
+        let path = format!("{}/", base_uri.path().trim_end_matches('/'));
         let request = CanonicalRequest {
             method: "POST",
             path: &path,

@@ -55,7 +55,7 @@ pub struct ServiceConfig {
     /// PEM file with the certificates to trust. Defaults to the system's root certificates.
     pub ca_file: Option<PathBuf>,
     /// Timeout of each request attempt.
-    pub timeout: Duration,
+    pub attempt_timeout: Duration,
     /// How long the plaintext of a generated key is cached in memory.
     pub cache_ttl: Duration,
 }
@@ -232,8 +232,14 @@ impl KeyServices {
                 .filter(|key| *key != WILDCARD_KEY)
                 .chain(&service.default_key);
             let key_ids: BTreeSet<&String> = key_ids.collect();
-            for id in key_ids {
-                let (service_key, start_time) = (ServiceKey { id, service }, Instant::now());
+            for key_id in key_ids {
+                let (service_key, start_time) = (
+                    ServiceKey {
+                        id: key_id,
+                        service,
+                    },
+                    Instant::now(),
+                );
                 let result = match service_key.request_generated_key(b"check", None).await {
                     Ok(generated_key) => service_key
                         .unwrap_generated_key(&generated_key.wrapped_key, b"check", None)
@@ -241,7 +247,10 @@ impl KeyServices {
                         .map(|_| start_time.elapsed()),
                     Err(error) => Err(error),
                 };
-                results.push((format!("{}, key {id}", service.client.base_url()), result));
+                results.push((
+                    format!("{}, key {key_id}", service.client.base_url()),
+                    result,
+                ));
             }
         }
         results
@@ -279,7 +288,11 @@ impl KeyService {
             key_names: config.keys.clone(),
             default_key: config.default_key.clone(),
             api,
-            client: KeyServiceClient::new(&config.url, config.ca_file.as_deref(), config.timeout)?,
+            client: KeyServiceClient::new(
+                &config.url,
+                config.ca_file.as_deref(),
+                config.attempt_timeout,
+            )?,
             unwrapped_keys: TtlCache::new(config.cache_ttl.scaled()),
             bucket_keys: TtlCache::new(config.cache_ttl.scaled()),
         })
@@ -297,9 +310,9 @@ impl ServiceKey<'_> {
         encryption_context: Option<&str>,
         is_bucket_key_enabled: bool,
     ) -> Result<Vec<u8>, KeyError> {
-        let bucket_key_digest = digest_of_parts(&[self.id.as_bytes(), associated_data]);
+        let cache_key = digest_of_parts(&[self.id.as_bytes(), associated_data]);
         let cached_bucket_key = is_bucket_key_enabled
-            .then(|| self.service.bucket_keys.get(&bucket_key_digest))
+            .then(|| self.service.bucket_keys.get(&cache_key))
             .flatten();
         let generated_key = match cached_bucket_key {
             Some(generated_key) => generated_key,
@@ -314,7 +327,7 @@ impl ServiceKey<'_> {
                 if is_bucket_key_enabled {
                     self.service
                         .bucket_keys
-                        .insert(bucket_key_digest, generated_key.clone());
+                        .insert(cache_key, generated_key.clone());
                 }
                 generated_key
             }
@@ -337,11 +350,11 @@ impl ServiceKey<'_> {
         let (wrapped_data_key, wrapped_generated_key) = payload
             .split_at_checked(WRAPPED_KEY_BYTES)
             .ok_or(KeyError::Damaged)?;
-        let wrapped_key_digest = digest_of_parts(&[wrapped_generated_key, associated_data]);
-        let generated_key = match self.service.unwrapped_keys.get(&wrapped_key_digest) {
-            Some(generated_key) => generated_key,
+        let cache_key = digest_of_parts(&[wrapped_generated_key, associated_data]);
+        let plaintext_generated_key = match self.service.unwrapped_keys.get(&cache_key) {
+            Some(plaintext_generated_key) => plaintext_generated_key,
             None => {
-                let generated_key = self
+                let plaintext_generated_key = self
                     .unwrap_generated_key(
                         wrapped_generated_key,
                         associated_data,
@@ -350,11 +363,11 @@ impl ServiceKey<'_> {
                     .await?;
                 self.service
                     .unwrapped_keys
-                    .insert(wrapped_key_digest, generated_key.clone());
-                generated_key
+                    .insert(cache_key, plaintext_generated_key.clone());
+                plaintext_generated_key
             }
         };
-        WrappingKey::from_data_key(generated_key)
+        WrappingKey::from_data_key(plaintext_generated_key)
             .unwrap_key(wrapped_data_key, associated_data)
             .map_err(|_| KeyError::Damaged)
     }
@@ -380,7 +393,7 @@ impl ServiceKey<'_> {
 
     async fn unwrap_generated_key(
         &self,
-        wrapped_key: &[u8],
+        wrapped_generated_key: &[u8],
         associated_data: &[u8],
         encryption_context: Option<&str>,
     ) -> Result<DataKey, KeyError> {
@@ -388,11 +401,11 @@ impl ServiceKey<'_> {
         match &self.service.api {
             ServiceApi::Vault(vault) => {
                 vault
-                    .decrypt(client, self.id, wrapped_key, associated_data)
+                    .decrypt(client, self.id, wrapped_generated_key, associated_data)
                     .await
             }
             ServiceApi::Aws(aws) => {
-                aws.decrypt(client, self.id, wrapped_key, encryption_context)
+                aws.decrypt(client, self.id, wrapped_generated_key, encryption_context)
                     .await
             }
         }

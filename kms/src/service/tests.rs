@@ -135,16 +135,17 @@ impl MockKeyService {
         let encryption_context = body["context"].as_str().unwrap();
         let data = match path.strip_prefix("/v1/transit/") {
             Some("datakey/plaintext/orders") => {
-                let (plaintext, wrapped_key) = self.generate_and_wrap_key(encryption_context);
-                json!({ "plaintext": plaintext, "ciphertext": format!("vault:v1:{}", STANDARD.encode(wrapped_key)) })
+                let (plaintext_base64, wrapped_key) =
+                    self.generate_and_wrap_key(encryption_context);
+                json!({ "plaintext": plaintext_base64, "ciphertext": format!("vault:v1:{}", STANDARD.encode(wrapped_key)) })
             }
             Some("decrypt/orders") => {
-                let wrapped_key = body["ciphertext"]
+                let wrapped_key_base64 = body["ciphertext"]
                     .as_str()
                     .unwrap()
                     .strip_prefix("vault:v1:")
                     .unwrap();
-                match self.unwrap_key(wrapped_key, encryption_context) {
+                match self.unwrap_key(wrapped_key_base64, encryption_context) {
                     Some(plaintext) => json!({ "plaintext": plaintext }),
                     None => {
                         return error_response(
@@ -182,13 +183,14 @@ impl MockKeyService {
             )
         };
         let encryption_context = body["EncryptionContext"].to_string();
-        let response = match (operation, body["KeyId"].as_str()) {
+        let response_body = match (operation, body["KeyId"].as_str()) {
             (_, Some("disabled")) => return error_response("DisabledException"),
             (_, Some("foreign")) => return error_response("AccessDeniedException"),
             (_, Some("missing")) => return error_response("com.amazonaws.kms#NotFoundException"),
             ("GenerateDataKey", Some(_)) => {
-                let (plaintext, wrapped_key) = self.generate_and_wrap_key(&encryption_context);
-                json!({ "Plaintext": plaintext, "CiphertextBlob": STANDARD.encode(wrapped_key) })
+                let (plaintext_base64, wrapped_key) =
+                    self.generate_and_wrap_key(&encryption_context);
+                json!({ "Plaintext": plaintext_base64, "CiphertextBlob": STANDARD.encode(wrapped_key) })
             }
             (_, Some(_)) => {
                 panic!("Decrypt must not name a key, since an alias may have been reassigned")
@@ -203,7 +205,7 @@ impl MockKeyService {
                 }
             }
         };
-        (StatusCode::OK, response)
+        (StatusCode::OK, response_body)
     }
 }
 
@@ -219,7 +221,7 @@ fn vault_config(url: &str, token_file: &Path) -> ServiceConfig {
         keys: vec!["orders".into(), "none".into()],
         default_key: None,
         ca_file: None,
-        timeout: Duration::from_secs(5),
+        attempt_timeout: Duration::from_secs(5),
         cache_ttl: Duration::from_mins(5),
     }
 }
@@ -322,12 +324,12 @@ async fn vault_wraps_data_keys_and_gateway_caches_them() {
         generate_key(&key_manager, &sse_kms_request("none", None, false)).await,
         Err(KeyError::NoSuchKey("none".into()))
     );
-    let unlisted_key_encryption = Encryption {
+    let encryption_with_unlisted_key = Encryption {
         key_id: "elsewhere".into(),
         ..encryption
     };
     assert!(
-        unwrap_data_key(&key_manager, &unlisted_key_encryption)
+        unwrap_data_key(&key_manager, &encryption_with_unlisted_key)
             .await
             .unwrap_err()
             .to_string()
@@ -425,7 +427,7 @@ async fn unresponsive_service_times_out() {
     );
     let url = format!("http://{}", unresponsive_listener.local_addr().unwrap());
     let config = ServiceConfig {
-        timeout: Duration::from_millis(50),
+        attempt_timeout: Duration::from_millis(50),
         ..vault_config(&url, &write_secret_file(dir.path(), "t"))
     };
     let error = generate_key(

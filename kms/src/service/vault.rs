@@ -165,23 +165,23 @@ impl VaultTransit {
         let error_text = vault_response
             .map(|vault_response| vault_response.errors.join("; "))
             .unwrap_or_default();
-        let errors_contain = |phrase: &str| error_text.contains(phrase);
+        let error_text_contains = |phrase: &str| error_text.contains(phrase);
         Err(match response.status {
-            StatusCode::BAD_REQUEST if errors_contain("key not found") => {
+            StatusCode::BAD_REQUEST if error_text_contains("key not found") => {
                 KeyError::NoSuchKey(key_name.to_owned())
             }
-            StatusCode::BAD_REQUEST if errors_contain("disallowed by policy") => {
+            StatusCode::BAD_REQUEST if error_text_contains("disallowed by policy") => {
                 KeyError::Disabled(key_name.to_owned())
             }
             StatusCode::BAD_REQUEST
-                if errors_contain("authentication failed")
-                    || errors_contain("invalid ciphertext") =>
+                if error_text_contains("authentication failed")
+                    || error_text_contains("invalid ciphertext") =>
             {
                 KeyError::Damaged
             }
             // Vault also returns 403 for an invalid or expired token. That failure is temporary,
             // because the token can be renewed, so the last match arm reports it as `Unavailable`.
-            StatusCode::FORBIDDEN if !errors_contain("invalid token") => {
+            StatusCode::FORBIDDEN if !error_text_contains("invalid token") => {
                 KeyError::DeniedByService(format!("{}: {}", response.status, error_text.trim()))
             }
             StatusCode::NOT_FOUND => KeyError::Unavailable(format!(

@@ -89,8 +89,8 @@ pub(super) async fn run_elections(
         if !matches!(server_state, ServerState::Follower | ServerState::Candidate) {
             continue;
         }
-        let leader_silence = liveness.time_since_leader_heartbeat();
-        if leader_silence.is_some_and(|silence| !liveness.is_election_due(silence)) {
+        let time_since_heartbeat = liveness.time_since_leader_heartbeat();
+        if time_since_heartbeat.is_some_and(|silence| !liveness.is_election_due(silence)) {
             continue;
         }
         // Both `liveness` and openraft's own timer measure how long the leader has been silent.
@@ -101,13 +101,13 @@ pub(super) async fn run_elections(
         let Ok(last_heard_at) = raft.with_raft_state(RaftState::vote_last_modified).await else {
             return;
         };
-        let openraft_leader_silence = last_heard_at
+        let openraft_timer_elapsed = last_heard_at
             .map(|last_heard_at| last_heard_at.elapsed())
             .unwrap_or_default();
-        let is_election_due = match leader_silence {
-            Some(_) => liveness.is_election_due(openraft_leader_silence),
-            None if has_leader => openraft_leader_silence > 2 * election_timeout,
-            None => was_blocked || openraft_leader_silence > election_timeout,
+        let is_election_due = match time_since_heartbeat {
+            Some(_) => liveness.is_election_due(openraft_timer_elapsed),
+            None if has_leader => openraft_timer_elapsed > 2 * election_timeout,
+            None => was_blocked || openraft_timer_elapsed > election_timeout,
         };
         if is_election_due && raft.trigger().elect().await.is_err() {
             return;

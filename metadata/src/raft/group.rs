@@ -287,7 +287,7 @@ impl RaftGroup {
         &self,
         request: AppendEntriesRequest<TypeConfig>,
     ) -> Result<AppendEntriesResponse<u64>, GroupError> {
-        if let Some(applied_log_id) = self.conflicting_applied_entry(&request) {
+        if let Some(applied_log_id) = self.detect_applied_log_conflict(&request) {
             let error = GroupError::Diverged {
                 applied: applied_log_id.index,
             };
@@ -310,7 +310,7 @@ impl RaftGroup {
     /// that entry's term is later than the last applied entry's. Raft makes this impossible unless
     /// voters have lost acknowledged entries. Without this check, openraft would follow such a
     /// leader, and the replicas' tables would diverge.
-    fn conflicting_applied_entry(
+    fn detect_applied_log_conflict(
         &self,
         request: &AppendEntriesRequest<TypeConfig>,
     ) -> Option<LogId> {
@@ -460,7 +460,7 @@ impl RaftGroup {
             // The archive must also contain a replica's last matched entry, because that entry's id
             // is sent as `prev_log_id`.
             let unarchived_matched_index = min_matched_index
-                .filter(|min_matched| !self.archive.has_entries_from(*min_matched));
+                .filter(|matched_index| !self.archive.has_entries_from(*matched_index));
             (
                 index_or_zero(metrics.purged),
                 index_or_zero(metrics.snapshot).saturating_sub(self.log_retained_entries),

@@ -241,7 +241,7 @@ enum CallError {
     #[error("failed to decode the peer replica's response")]
     Malformed,
     #[error("this replica is no longer the leader: it has voted for another leader")]
-    HigherVote,
+    Deposed,
 }
 
 impl PeerClient {
@@ -308,9 +308,9 @@ impl PeerClient {
             .network
             .persisted_vote
             .lock()
-            .is_some_and(|stored_vote| stored_vote > leader_vote);
+            .is_some_and(|persisted_vote| persisted_vote > leader_vote);
         if is_deposed {
-            Err(CallError::HigherVote)
+            Err(CallError::Deposed)
         } else {
             Ok(())
         }
@@ -493,10 +493,10 @@ impl RaftNetwork<TypeConfig> for PeerClient {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _: RPCOption,
     ) -> Result<SnapshotResponse<u64>, StreamingError<TypeConfig, Fatal<u64>>> {
-        let mut unfinished_table_copy = None;
+        let mut unfinished_copy = None;
         let result = tokio::select! {
             closed = cancel => Err(closed.into()),
-            result = self.catch_up_peer(vote, snapshot, &mut unfinished_table_copy) => result,
+            result = self.catch_up_peer(vote, snapshot, &mut unfinished_copy) => result,
         };
         if result.is_err() {
             let GroupNetwork {
@@ -506,12 +506,10 @@ impl RaftNetwork<TypeConfig> for PeerClient {
                 ..
             } = &*self.network;
             catch_up_tracker.mark_interrupted(self.peer_id, Instant::now());
-            if let Some(unfinished_table_copy) =
-                unfinished_table_copy.filter(|copy| !copy.is_fully_sent)
-            {
+            if let Some(table_copy) = unfinished_copy.filter(|copy| !copy.is_fully_sent) {
                 links
                     .transfers
-                    .keep_interrupted(*group_id, self.peer_id, unfinished_table_copy);
+                    .keep_interrupted(*group_id, self.peer_id, table_copy);
             }
         }
         result.map(SnapshotResponse::new)
@@ -702,7 +700,7 @@ mod tests {
         let replica_task = tokio::spawn(mock_snapshot_receiver(listener, Arc::clone(&received)));
         let dir = tempfile::tempdir().unwrap();
         let mut client = PeerClient::new(2, Ok(peer), test_network(dir.path()));
-        let mut send_snapshot = async |first_byte: u8| {
+        let mut try_send_snapshot = async |first_byte: u8| {
             let (chunk_sender, chunk_receiver) = tokio::sync::mpsc::channel(3);
             for chunk_number in 0..3 {
                 chunk_sender
@@ -726,10 +724,10 @@ mod tests {
                 .is_ok()
         };
         assert!(
-            !send_snapshot(1).await,
+            !try_send_snapshot(1).await,
             "the interrupted transfer must fail"
         );
-        assert!(send_snapshot(100).await);
+        assert!(try_send_snapshot(100).await);
         let received = received.lock();
         assert_eq!(
             (received.begin_count, &received.bytes),
@@ -831,11 +829,11 @@ mod tests {
             snapshot: Box::new(stream),
         };
         let (sending_client, mut unfinished_copy) = (new_client(), None);
-        let transfer =
+        let transfer_future =
             sending_client.catch_up_peer(Vote::new(1, 1), snapshot, &mut unfinished_copy);
         tokio::select! {
             () = heartbeat_loop => {}
-            transfer_result = timeout(TIMEOUT, transfer) => assert_eq!(transfer_result.unwrap().unwrap(), Vote::new(1, 1)),
+            transfer_result = timeout(TIMEOUT, transfer_future) => assert_eq!(transfer_result.unwrap().unwrap(), Vote::new(1, 1)),
         }
         replica_task.abort();
     }

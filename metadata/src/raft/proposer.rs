@@ -121,7 +121,7 @@ impl Proposer {
         if write_result.is_some() {
             self.commit_latency.record(started_at.elapsed());
         }
-        match write_result.map(|write_result| write_result.data) {
+        match write_result.map(|write_response| write_response.data) {
             Some(Replies::Index(replies)) => {
                 for (reply_to, reply) in reply_targets.into_iter().zip(replies) {
                     deliver_outcome(

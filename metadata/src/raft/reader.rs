@@ -119,14 +119,14 @@ async fn confirm_and_dispatch(
             executor.dispatch(reads, background_sender);
             continue;
         }
-        let confirmation = async {
+        let confirm_future = async {
             if liveness.confirm_leadership().await {
                 Ok(())
             } else {
                 raft.ensure_linearizable().await.map(drop)
             }
         };
-        match tokio::time::timeout(ROUND_TIMEOUT.scaled(), confirmation).await {
+        match tokio::time::timeout(ROUND_TIMEOUT.scaled(), confirm_future).await {
             Ok(Ok(())) => executor.dispatch(reads, background_sender),
             Ok(Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(forward)))) => {
                 executor.reject_reads(reads, &redirect_error(forward));
@@ -295,7 +295,7 @@ mod tests {
     #[tokio::test]
     async fn client_reads_overtake_background_reads() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let client = TcpStream::connect(listener.local_addr().unwrap())
+        let client_stream = TcpStream::connect(listener.local_addr().unwrap())
             .await
             .unwrap();
         let outbox = Arc::new(Outbox::new(
@@ -304,7 +304,7 @@ mod tests {
         ));
         let writer_outbox = Arc::clone(&outbox);
         tokio::spawn(async move { writer_outbox.run_writer().await });
-        let mut frame_reader = FrameReader::new(client.into_split().0, None);
+        let mut frame_reader = FrameReader::new(client_stream.into_split().0, None);
 
         let dir = tempfile::tempdir().unwrap();
         let tables = GroupTables::Index(FjallStore::open(&dir.path().join("tables")).unwrap());
@@ -317,7 +317,7 @@ mod tests {
             cluster_query_handler,
         };
 
-        let pending_read = |request_id, query| {
+        let make_read = |request_id, query| {
             let reply_to = ReadReplyTo {
                 outbox: Arc::clone(&outbox),
                 request_id,
@@ -325,8 +325,8 @@ mod tests {
             };
             (ReadQuery::Index(query), reply_to)
         };
-        let background_read = |request_id| {
-            pending_read(
+        let make_background_read = |request_id| {
+            make_read(
                 request_id,
                 IndexQuery::StripeStates {
                     stripes: Vec::new(),
@@ -335,14 +335,14 @@ mod tests {
         };
         let (background_sender, background_receiver) = mpsc::channel(1);
         let reads = vec![
-            background_read(1),
-            pending_read(
+            make_background_read(1),
+            make_read(
                 2,
                 IndexQuery::IsEmpty {
                     bucket: BucketId(1),
                 },
             ),
-            background_read(3),
+            make_background_read(3),
         ];
         executor.dispatch(reads, &background_sender);
         let mut next_response = async || {
@@ -354,7 +354,7 @@ mod tests {
                 .unwrap()
         };
         let mut first_responses = [next_response().await, next_response().await];
-        first_responses.sort_by_key(|(id, _)| *id);
+        first_responses.sort_by_key(|(request_id, _)| *request_id);
         assert_eq!(
             first_responses,
             [(2, FrameKind::Success), (3, FrameKind::Busy)],
@@ -369,11 +369,11 @@ mod tests {
             .checked_sub(2 * ATTEMPT_TIMEOUT.scaled())
             .unwrap();
         background_sender
-            .try_send((stale_queued_at, background_read(4)))
+            .try_send((stale_queued_at, make_background_read(4)))
             .map_err(drop)
             .unwrap();
         background_sender
-            .try_send((Instant::now(), background_read(5)))
+            .try_send((Instant::now(), make_background_read(5)))
             .map_err(drop)
             .unwrap();
         drop(background_sender);

@@ -208,7 +208,7 @@ mod tests {
     #[tokio::test]
     async fn oversized_response_fails_immediately() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let client = TcpStream::connect(listener.local_addr().unwrap())
+        let client_stream = TcpStream::connect(listener.local_addr().unwrap())
             .await
             .unwrap();
         let outbox = Outbox::new(listener.accept().await.unwrap().0.into_split().1, None);
@@ -221,7 +221,7 @@ mod tests {
         );
         enqueue_response(&outbox, 2, 0, &7u8, &RequestError::response_too_large());
         outbox.try_flush();
-        let mut frame_reader = FrameReader::new(client.into_split().0, None);
+        let mut frame_reader = FrameReader::new(client_stream.into_split().0, None);
         let mut next_response = async || {
             frame_reader
                 .next()
@@ -237,7 +237,7 @@ mod tests {
     #[tokio::test]
     async fn large_response_requires_client_support() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let client = TcpStream::connect(listener.local_addr().unwrap())
+        let client_stream = TcpStream::connect(listener.local_addr().unwrap())
             .await
             .unwrap();
         let outbox = Arc::new(Outbox::new(
@@ -252,7 +252,7 @@ mod tests {
             async move { outbox.run_writer().await }
         });
         outbox.schedule_flush();
-        let mut frame_reader = FrameReader::new(client.into_split().0, None).for_responses();
+        let mut frame_reader = FrameReader::new(client_stream.into_split().0, None).for_responses();
         assert_eq!(
             frame_reader.next().await.unwrap().unwrap().kind,
             FrameKind::Rejected

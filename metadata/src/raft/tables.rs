@@ -161,10 +161,13 @@ impl GroupTables {
         };
         has_readers || Arc::strong_count(self) > 1
     }
-    pub(crate) fn install(&self, snapshot: &mut dyn Read) -> Result<SnapshotSummary, TableError> {
+    pub(crate) fn install(
+        &self,
+        snapshot_reader: &mut dyn Read,
+    ) -> Result<SnapshotSummary, TableError> {
         match self {
-            Self::Cluster(store) => store.install(snapshot),
-            Self::Index(store) => store.install(snapshot),
+            Self::Cluster(store) => store.install(snapshot_reader),
+            Self::Index(store) => store.install(snapshot_reader),
         }
     }
     /// Returns a description of the tables' damage, if fetching the tables from another replica can
@@ -303,7 +306,7 @@ mod tests {
             count_object_metadata_groups(&replica_dir.path().join("none")),
             0
         );
-        for dir in [1, 2, 11].map(|group| tables_dir(replica_dir.path(), group)) {
+        for dir in [1, 2, 11].map(|group_id| tables_dir(replica_dir.path(), group_id)) {
             fs::create_dir(dir).unwrap();
         }
         fs::create_dir(replica_dir.path().join("log")).unwrap();

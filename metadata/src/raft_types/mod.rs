@@ -81,10 +81,10 @@ impl CommandBatch {
             if std::mem::take(&mut is_version_error_pending) {
                 return Some(Err(MalformedBatch));
             }
-            let remaining = unparsed_bytes
+            let remaining_bytes = unparsed_bytes
                 .as_mut()
                 .filter(|remaining| !remaining.is_empty())?;
-            let envelope = take_envelope(remaining);
+            let envelope = take_envelope(remaining_bytes);
             if envelope.is_none() {
                 unparsed_bytes = None;
             }
@@ -93,12 +93,12 @@ impl CommandBatch {
     }
 }
 
-fn take_envelope(remaining: &mut Bytes) -> Option<Bytes> {
-    let (length_field, _) = remaining.split_first_chunk::<LENGTH_PREFIX_BYTES>()?;
+fn take_envelope(remaining_bytes: &mut Bytes) -> Option<Bytes> {
+    let (length_field, _) = remaining_bytes.split_first_chunk::<LENGTH_PREFIX_BYTES>()?;
     let envelope_end =
         LENGTH_PREFIX_BYTES.checked_add(u32::from_le_bytes(*length_field) as usize)?;
-    (envelope_end <= remaining.len()).then(|| {
-        remaining
+    (envelope_end <= remaining_bytes.len()).then(|| {
+        remaining_bytes
             .split_to(envelope_end)
             .slice(LENGTH_PREFIX_BYTES..)
     })

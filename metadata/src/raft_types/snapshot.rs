@@ -44,11 +44,11 @@ impl SnapshotStream {
         Self::from_writer(move |out| write_snapshot(&*table, out).map(drop))
     }
 
-    /// Streams the output of `write`, producing chunks on demand.
+    /// Streams the output of `snapshot_writer`, producing chunks on demand.
     pub(crate) fn from_writer(
-        write: impl FnOnce(&mut dyn Write) -> Result<(), TableError> + Send + 'static,
+        snapshot_writer: impl FnOnce(&mut dyn Write) -> Result<(), TableError> + Send + 'static,
     ) -> Self {
-        Self(StreamState::NotStarted(Box::new(write)))
+        Self(StreamState::NotStarted(Box::new(snapshot_writer)))
     }
 
     /// Wraps a channel of incoming chunks, so that they can be installed without a temporary file.
@@ -105,22 +105,22 @@ impl SnapshotStream {
 
     fn start_streaming(&mut self) {
         if let StreamState::NotStarted(_) = self.0
-            && let StreamState::NotStarted(write) =
+            && let StreamState::NotStarted(snapshot_writer) =
                 std::mem::replace(&mut self.0, StreamState::Empty)
         {
-            let (sender, receiver) = mpsc::channel(QUEUED_CHUNKS_MAX);
+            let (chunk_sender, chunk_receiver) = mpsc::channel(QUEUED_CHUNKS_MAX);
             tokio::task::spawn_blocking(move || {
-                let mut out = ChunkWriter {
-                    sender,
+                let mut chunk_writer = ChunkWriter {
+                    chunk_sender,
                     buffer: Vec::with_capacity(CHUNK_BYTES),
                 };
-                if let Err(error) = write(&mut out) {
-                    let _ = out
-                        .sender
+                if let Err(error) = snapshot_writer(&mut chunk_writer) {
+                    let _ = chunk_writer
+                        .chunk_sender
                         .blocking_send(Err(io::Error::other(error.to_string())));
                 }
             });
-            self.0 = StreamState::Streaming(receiver);
+            self.0 = StreamState::Streaming(chunk_receiver);
         }
     }
 }
@@ -133,7 +133,7 @@ fn remove_if_exists(path: &Path) -> io::Result<()> {
 }
 
 struct ChunkWriter {
-    sender: mpsc::Sender<io::Result<Bytes>>,
+    chunk_sender: mpsc::Sender<io::Result<Bytes>>,
     buffer: Vec<u8>,
 }
 
@@ -143,7 +143,7 @@ impl ChunkWriter {
             return Ok(());
         }
         let chunk = std::mem::replace(&mut self.buffer, Vec::with_capacity(CHUNK_BYTES));
-        self.sender
+        self.chunk_sender
             .blocking_send(Ok(chunk.into()))
             .map_err(|_| io::ErrorKind::BrokenPipe.into())
     }

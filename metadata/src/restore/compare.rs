@@ -117,21 +117,21 @@ pub(super) fn reconcile_with_disks(
         .map(new_cursor)
         .collect();
     loop {
-        let mut next_stripe_id: Option<StripeId> = None;
+        let mut lowest_stripe_id: Option<StripeId> = None;
         for cursor in &mut cursors {
             let stripe_id = cursor
                 .peek_next_stripe_id()
                 .map_err(|error| backup_error(cursor.group.0, error))?;
-            next_stripe_id = next_stripe_id.into_iter().chain(stripe_id).min();
+            lowest_stripe_id = lowest_stripe_id.into_iter().chain(stripe_id).min();
         }
-        report_unknown_stripes(
+        report_newer_stripes(
             tables_by_group,
-            next_stripe_id,
+            lowest_stripe_id,
             shards_on_disks,
             on_mismatch,
             totals,
         )?;
-        let Some(stripe_id) = next_stripe_id else {
+        let Some(stripe_id) = lowest_stripe_id else {
             return Ok(());
         };
         let mut shards = Vec::new();
@@ -214,7 +214,7 @@ fn compute_corrected_overrides(
 
 /// Reports the stripes that are on the disks but have no row, except those that the tables show to
 /// be garbage. Stops before `end_stripe_id`. If that is `None`, consumes all of `shards_on_disks`.
-fn report_unknown_stripes(
+fn report_newer_stripes(
     tables_by_group: &[GroupTables],
     end_stripe_id: Option<StripeId>,
     shards_on_disks: &mut ShardsOnDisks<'_>,

@@ -32,14 +32,13 @@ pub(super) fn load_tables(
         let Some(snapshot) = group_snapshot else {
             continue;
         };
-        let increment_base_index = backup.base_log_index(group);
-        snapshots_newest_first.push((backup.catalogue.number, snapshot, increment_base_index));
-        if increment_base_index.is_none() {
+        let base_log_index = backup.base_log_index(group);
+        snapshots_newest_first.push((backup.catalogue.number, snapshot, base_log_index));
+        if base_log_index.is_none() {
             break;
         }
     }
-    for (backup_number, snapshot, increment_base_index) in snapshots_newest_first.into_iter().rev()
-    {
+    for (backup_number, snapshot, base_log_index) in snapshots_newest_first.into_iter().rev() {
         let read_applied_index = || {
             tables
                 .read(|table| last_applied_log_id(table))
@@ -47,7 +46,7 @@ pub(super) fn load_tables(
         };
         let result = open_snapshot(backup_number, snapshot)
             .map_err(TableError::Io)
-            .and_then(|mut stream| match increment_base_index {
+            .and_then(|mut stream| match base_log_index {
                 None => tables.install(&mut *stream).map(drop),
                 Some(base_index)
                     if (base_index..=snapshot.applied_index).contains(&read_applied_index()?) =>

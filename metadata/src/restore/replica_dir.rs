@@ -56,14 +56,14 @@ impl<'a> ReplicaDir<'a> {
     /// Lists the directory. In a mount point, omits `lost+found`, the staging directory and
     /// moved-aside contents.
     fn list_replica_entries(&self) -> Result<Vec<OsString>, RestoreError> {
-        let mut names = list_in_move_order(self.dir)?;
+        let mut entry_names = list_in_move_order(self.dir)?;
         if self.is_mount_point {
             let is_restore_dir = |name: &OsString| {
                 name == STAGING_NAME || name.to_string_lossy().starts_with(MOVED_ASIDE_PREFIX)
             };
-            names.retain(|name| name != LOST_AND_FOUND && !is_restore_dir(name));
+            entry_names.retain(|name| name != LOST_AND_FOUND && !is_restore_dir(name));
         }
-        Ok(names)
+        Ok(entry_names)
     }
 
     /// Whether the directory is missing or empty, not counting the entries that
@@ -74,26 +74,26 @@ impl<'a> ReplicaDir<'a> {
 
     /// Whether existing contents must be moved away before the staged replica can be installed.
     pub(super) fn has_conflicting_entries(&self) -> Result<bool, RestoreError> {
-        let entries = self.list_replica_entries()?;
+        let entry_names = self.list_replica_entries()?;
         if !self.is_mount_point {
-            return Ok(!entries.is_empty());
+            return Ok(!entry_names.is_empty());
         }
         // An interrupted installation may already have moved some staged entries into the mount
         // point. Those are no longer in the staging directory. So a name is a conflict only if it
         // is in both the mount point and the staging directory.
         let staged_names = list_in_move_order(&self.staging_dir())?;
-        Ok(entries.iter().any(|name| staged_names.contains(name)))
+        Ok(entry_names.iter().any(|name| staged_names.contains(name)))
     }
 
     /// Moves the existing contents aside, and returns their new path.
     pub(super) fn move_aside(&self, timestamp_s: u64) -> Result<PathBuf, RestoreError> {
-        let name = format!("{MOVED_ASIDE_PREFIX}{timestamp_s}");
+        let aside_name = format!("{MOVED_ASIDE_PREFIX}{timestamp_s}");
         if !self.is_mount_point {
-            let aside_path = self.dir.with_added_extension(name);
+            let aside_path = self.dir.with_added_extension(aside_name);
             fs::rename(self.dir, &aside_path).map_err(|error| dir_error(self.dir, error))?;
             return Ok(aside_path);
         }
-        let aside_path = self.dir.join(name);
+        let aside_path = self.dir.join(aside_name);
         fs::create_dir_all(&aside_path).map_err(|error| dir_error(&aside_path, error))?;
         move_entries(self.list_replica_entries()?, self.dir, &aside_path)?;
         Ok(aside_path)

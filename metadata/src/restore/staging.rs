@@ -19,8 +19,8 @@ use super::{backup_error, compare, dir_error, load};
 use crate::raft::{GroupTables, last_applied_log_id, replace_membership};
 use crate::raft_types::{Replica, Vote};
 use crate::state::{
-    cluster_config, cluster_map, cluster_overview, last_fence, pending_fences,
-    prepare_restored_state, reset_series_after_restore, resume_fences,
+    cluster_config, cluster_map, cluster_overview, load_last_fence_number, pending_fences,
+    prepare_restored_state, reset_series_after_restore, resume_fence_forwarding,
 };
 use crate::store::{LogDatabase, ReplicaIdentity};
 use crate::table::{Overlay, TableError, TableMut};
@@ -168,7 +168,7 @@ impl StagedReplica {
             .filter(|(group_id, _)| !self.unstarted_child_groups.contains_key(group_id));
         for (group_id, tables) in started_groups.filter(|_| restored_backup.is_none()) {
             let fence_number = tables
-                .read(|table| last_fence(table))
+                .read(|table| load_last_fence_number(table))
                 .map_err(|error| backup_error(group_id, error))?;
             last_fence_by_group.push((MetaGroupId(group_id), fence_number));
         }
@@ -190,10 +190,11 @@ impl StagedReplica {
                         lagging_group = object_groups.last().copied();
                         return Ok(overlay.into_changes());
                     }
-                    lagging_group = match resume_fences(&mut overlay, &last_fence_by_group)? {
-                        None => self.resume_child_fences(&mut overlay)?,
-                        lagging_group => lagging_group,
-                    };
+                    lagging_group =
+                        match resume_fence_forwarding(&mut overlay, &last_fence_by_group)? {
+                            None => self.resume_child_fences(&mut overlay)?,
+                            lagging_group => lagging_group,
+                        };
                     prepare_restored_state(&mut overlay, used_ids, restored_backup.clone(), now_s)?;
                     reset_series_after_restore(&mut overlay, &earlier_backups)?;
                 }
@@ -232,7 +233,9 @@ impl StagedReplica {
             else {
                 return Ok(Some(child));
             };
-            if let Some(lagging_group) = resume_fences(cluster_tables, &[(child, *fence_number)])? {
+            if let Some(lagging_group) =
+                resume_fence_forwarding(cluster_tables, &[(child, *fence_number)])?
+            {
                 return Ok(Some(lagging_group));
             }
         }

@@ -9,7 +9,7 @@
 use super::RestoreError;
 use crate::raft::{GroupTables, last_applied_log_id, read_member_addresses, tables_dir};
 use crate::raft_types::{Entry, LogId, SnapshotStream};
-use crate::state::{convert_to_child_tables, group_of_tables, load_backups, split_log_index};
+use crate::state::{convert_to_child_tables, load_backup_catalog, load_group_id, split_log_index};
 use crate::store::{LoadedLog, LogDatabase, ReplicaIdentity};
 use crate::table::{Overlay, TableError};
 use std::collections::BTreeMap;
@@ -20,12 +20,12 @@ use tenfour_metadata_client::client::{Metadata, MetadataClientOptions, MetadataS
 use tenfour_types::{ClusterId, HostPort, MetaGroupId};
 
 /// Number of log entries read and applied per batch.
-const BATCH_ENTRIES: u64 = 256;
+const ENTRIES_PER_BATCH: u64 = 256;
 
 /// Returns the status of the replicas that respond at the configured addresses, or `None` if none
 /// responds. This works without a leader.
-pub async fn query_running_replicas(config: &MetadataClientOptions) -> Option<MetadataStatus> {
-    Metadata::unconnected(config).status().await.ok()
+pub async fn query_running_replicas(options: &MetadataClientOptions) -> Option<MetadataStatus> {
+    Metadata::unconnected(options).status().await.ok()
 }
 
 /// A stopped surviving replica.
@@ -55,13 +55,13 @@ impl SurvivingReplica {
         identity.check_log_store(dir, &database)?;
         let logs = database.recover_logs()?;
         let has_vote = |group_id: &&u16| logs.get(*group_id).is_some_and(|log| log.vote.is_some());
-        let child_group_ids = logs
+        let started_child_group_ids = logs
             .keys()
             .filter(|group_id| **group_id > identity.object_group_count)
             .filter(has_vote)
             .copied();
         let mut groups = BTreeMap::new();
-        for group_id in (0..=identity.object_group_count).chain(child_group_ids) {
+        for group_id in (0..=identity.object_group_count).chain(started_child_group_ids) {
             let to_restore_error = |error| RestoreError::Survivor {
                 group: group_id,
                 error,
@@ -137,7 +137,7 @@ impl SurvivingReplica {
             Ok(())
         })?;
         tables
-            .read_as_if_applied(&unapplied_entries, |table| load_backups(table))
+            .read_as_if_applied(&unapplied_entries, |table| load_backup_catalog(table))
             .map_err(to_restore_error)
     }
 
@@ -210,10 +210,10 @@ impl SurvivingReplica {
             group: child.0,
             error,
         };
-        let (group_of_parent_tables, split_index) = parent_tables
-            .read(|table| Ok((group_of_tables(table)?, split_log_index(table, child)?)))
+        let (actual_parent_group, split_index) = parent_tables
+            .read(|table| Ok((load_group_id(table)?, split_log_index(table, child)?)))
             .map_err(to_restore_error)?;
-        if group_of_parent_tables != parent {
+        if actual_parent_group != parent {
             return Err(RestoreError::SurvivorLagging(child));
         }
         let Some(split_index) = split_index else {
@@ -223,7 +223,7 @@ impl SurvivingReplica {
         };
         let has_applied_nothing_after_split = |source_tables: &&GroupTables| {
             let group_and_last_applied = source_tables
-                .read(|table| Ok((group_of_tables(table)?, last_applied_log_id(table)?)));
+                .read(|table| Ok((load_group_id(table)?, last_applied_log_id(table)?)));
             group_and_last_applied.is_ok_and(|(group, last_applied)| {
                 [parent, child].contains(&group)
                     && last_applied.is_some_and(|last_applied| last_applied.index <= split_index)
@@ -316,7 +316,7 @@ impl SurvivingReplica {
         next_log_index += u64::from(last_applied.is_some());
         while next_log_index <= last_index {
             let end_index = next_log_index
-                .saturating_add(BATCH_ENTRIES)
+                .saturating_add(ENTRIES_PER_BATCH)
                 .min(last_index.saturating_add(1));
             let entries = self
                 .database
@@ -337,11 +337,12 @@ impl SurvivingReplica {
     }
 }
 
-/// Replaces the contents of `destination` with those of `source`. Blocks.
+/// Replaces the contents of `destination_tables` with those of `source_tables`. Blocks.
 pub(super) fn copy_tables(
-    source: &GroupTables,
-    destination: &GroupTables,
+    source_tables: &GroupTables,
+    destination_tables: &GroupTables,
 ) -> Result<(), TableError> {
-    let mut snapshot = SnapshotStream::from_frozen_table(source.freeze()?).into_reader()?;
-    destination.install(&mut *snapshot).map(drop)
+    let mut snapshot_reader =
+        SnapshotStream::from_frozen_table(source_tables.freeze()?).into_reader()?;
+    destination_tables.install(&mut *snapshot_reader).map(drop)
 }

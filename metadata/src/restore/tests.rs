@@ -44,11 +44,11 @@ enum SplitProgress {
 }
 
 async fn connect(address: SocketAddr) -> Metadata {
-    let config =
+    let options =
         MetadataClientOptions::new(CLUSTER, ClusterKey::from_bytes([7; 32]), vec![address]);
     let started_at = Instant::now();
     loop {
-        match Metadata::connect(config.clone()).await {
+        match Metadata::connect(options.clone()).await {
             Ok(metadata) if !metadata.index_groups().is_empty() => return metadata,
             result => assert!(started_at.elapsed() < TIMEOUT, "{:?}", result.err()),
         }
@@ -56,20 +56,20 @@ async fn connect(address: SocketAddr) -> Metadata {
     }
 }
 
-fn numbered_key(number: u8) -> ObjectKey {
-    ObjectKey::new(&format!("key-{number}")).unwrap()
+fn numbered_key(key_number: u8) -> ObjectKey {
+    ObjectKey::new(&format!("key-{key_number}")).unwrap()
 }
 
 /// Stores an empty object under each key, with the key's number as its ETag.
 async fn write_objects(metadata: &Metadata, bucket: &Bucket) {
     let lease = metadata.acquire_lease("test").await.unwrap();
-    for object_number in 0..KEY_COUNT {
+    for key_number in 0..KEY_COUNT {
         let command_ticket = lease.allocate_command();
         let manifest = Manifest {
             version: command_ticket.id(),
             size: 0,
             etag: ETag {
-                md5: [object_number; 16],
+                md5: [key_number; 16],
                 parts: None,
             },
             modified_ms: 1,
@@ -77,7 +77,7 @@ async fn write_objects(metadata: &Metadata, bucket: &Bucket) {
             headers: Headers::default(),
             body: Body::Extents(Vec::new()),
         };
-        let (key, precondition) = (numbered_key(object_number), Precondition::None);
+        let (key, precondition) = (numbered_key(key_number), Precondition::None);
         let group = metadata.group_of(bucket.id, &key);
         let stripes = Vec::new();
         let command = IndexCommand::PutObject {
@@ -98,8 +98,8 @@ async fn write_objects(metadata: &Metadata, bucket: &Bucket) {
 }
 
 async fn verify_objects(metadata: &Metadata, bucket: &Bucket) {
-    for object_number in 0..KEY_COUNT {
-        let key = numbered_key(object_number);
+    for key_number in 0..KEY_COUNT {
+        let key = numbered_key(key_number);
         let (group, bucket) = (metadata.group_of(bucket.id, &key), bucket.id);
         let response = metadata
             .query(
@@ -113,9 +113,9 @@ async fn verify_objects(metadata: &Metadata, bucket: &Bucket) {
             .await
             .unwrap();
         let IndexResponse::Object(Some(object)) = response.response else {
-            panic!("key {object_number} is missing from {group}")
+            panic!("key {key_number} is missing from {group}")
         };
-        assert_eq!(object.manifest.etag.md5, [object_number; 16]);
+        assert_eq!(object.manifest.etag.md5, [key_number; 16]);
     }
 }
 
@@ -176,8 +176,8 @@ impl StoppedReplica {
                 voters,
             },
         ];
-        let commands = commands.map(|command| ClusterEnvelope { id: None, command });
-        let entries = self.append_to_log(MetaGroupId(0), &commands);
+        let envelopes = commands.map(|command| ClusterEnvelope { id: None, command });
+        let entries = self.append_to_log(MetaGroupId(0), &envelopes);
         let cluster_tables = self.open_tables(MetaGroupId(0));
         cluster_tables.apply_entries(entries).unwrap();
         let fences = cluster_tables
@@ -190,7 +190,7 @@ impl StoppedReplica {
             },
             config_version: ConfigVersion(u64::MAX),
             command: IndexCommand::Fence {
-                number: fence_number,
+                fence_number,
                 fence,
             },
         };
@@ -261,7 +261,7 @@ async fn unstarted_split_group_is_restored_from_survivor() {
         let bucket_name = BucketName::new("bucket").unwrap();
         let command = ClusterCommand::CreateBucket {
             name: bucket_name,
-            owner: "root".to_owned(),
+            owner_access_key: "root".to_owned(),
             created_ms: 1,
         };
         let Ok(ClusterSuccess::Bucket(bucket)) = metadata.cluster_command(command).await.unwrap()
@@ -338,13 +338,13 @@ async fn survivor_reports_backups_recorded_only_in_its_log() {
             dir: replica_dir.clone(),
             database,
         };
-        let start_backup_command = |last_known_number| ClusterEnvelope {
+        let start_backup_envelope = |last_known_number| ClusterEnvelope {
             id: None,
             command: ClusterCommand::StartBackup { last_known_number },
         };
         replica.append_to_log(
             MetaGroupId(0),
-            &[start_backup_command(0), start_backup_command(1)],
+            &[start_backup_envelope(0), start_backup_envelope(1)],
         );
         replica.database.flush_and_sync().unwrap();
         drop(replica);

@@ -41,7 +41,7 @@ pub struct MeasuredResponse<A> {
     /// Time to read and encode the response.
     pub elapsed: Duration,
     /// Number of rows accessed, including lookups of missing rows.
-    pub row_count: u64,
+    pub accessed_row_count: u64,
     /// Encoded size of the response.
     pub response_bytes: u64,
 }
@@ -55,16 +55,16 @@ impl<A: Serialize> MeasuredResponse<A> {
             Instant::now(),
             CountingTable {
                 table,
-                row_count: Cell::new(0),
+                accessed_row_count: Cell::new(0),
             },
         );
         let response = run_query(&counting_table)?;
-        let encoded_bytes = encode(&response)?.len() as u64;
+        let response_bytes = encode(&response)?.len() as u64;
         Ok(Self {
             response,
             elapsed: started_at.elapsed(),
-            row_count: counting_table.row_count.get(),
-            response_bytes: encoded_bytes,
+            accessed_row_count: counting_table.accessed_row_count.get(),
+            response_bytes,
         })
     }
 }
@@ -72,12 +72,13 @@ impl<A: Serialize> MeasuredResponse<A> {
 /// A table wrapper that counts row accesses.
 struct CountingTable<'a> {
     table: &'a dyn Table,
-    row_count: Cell<u64>,
+    accessed_row_count: Cell<u64>,
 }
 
 impl Table for CountingTable<'_> {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Vec<u8>>, TableError> {
-        self.row_count.set(self.row_count.get() + 1);
+        self.accessed_row_count
+            .set(self.accessed_row_count.get() + 1);
         self.table.get(space, key)
     }
 
@@ -91,7 +92,8 @@ impl Table for CountingTable<'_> {
             space,
             start,
             &mut |key, value| -> Result<ScanControl, TableError> {
-                self.row_count.set(self.row_count.get() + 1);
+                self.accessed_row_count
+                    .set(self.accessed_row_count.get() + 1);
                 visit(key, value)
             },
         )
@@ -99,14 +101,14 @@ impl Table for CountingTable<'_> {
 }
 
 /// The state machine and on-disk tables of a metadata group that stores objects.
-pub struct ObjectGroup(GroupState);
+pub struct ObjectGroup(AppliedState);
 
 impl ObjectGroup {
     /// Opens the tables in `dir`, or creates empty ones. All methods of this type block.
     pub fn open(dir: &Path) -> io::Result<Self> {
         let store =
             FjallStore::open(&tables_dir(dir, OBJECT_GROUP_ID.0)).map_err(io::Error::other)?;
-        GroupState::open(OBJECT_GROUP_ID, GroupTables::Index(store), dir).map(Self)
+        AppliedState::open(OBJECT_GROUP_ID, GroupTables::Index(store), dir).map(Self)
     }
 
     /// Applies commands and returns the time taken. Fails if any is rejected.
@@ -153,7 +155,7 @@ impl ObjectGroup {
         Ok(MeasuredResponse {
             response: (),
             elapsed: started_at.elapsed(),
-            row_count: summary.row_count,
+            accessed_row_count: summary.row_count,
             response_bytes: summary.stream_bytes,
         })
     }
@@ -162,7 +164,7 @@ impl ObjectGroup {
 /// The state machine and on-disk tables of the cluster configuration group (group 0), together with
 /// the node heartbeats that its leader keeps in memory.
 pub struct ClusterGroup {
-    group_state: GroupState,
+    applied_state: AppliedState,
     leader_state: ClusterGroupState,
     /// Start of the simulated leadership.
     leadership_started_at: Instant,
@@ -174,14 +176,14 @@ impl ClusterGroup {
         let log_database =
             Arc::new(LogDatabase::open(&dir.join("log")).map_err(StoreError::into_io_error)?);
         let tables = GroupTables::open(0, &log_database, dir).map_err(io::Error::other)?;
-        let group_state = GroupState::open(MetaGroupId(0), tables, dir)?;
+        let applied_state = AppliedState::open(MetaGroupId(0), tables, dir)?;
         let leader_state = ClusterGroupState::new(
-            group_state.state_machine.clone(),
+            applied_state.state_machine.clone(),
             Duration::from_millis(NODE_SUSPECT_AFTER_MS),
             None,
         );
         Ok(Self {
-            group_state,
+            applied_state,
             leader_state,
             leadership_started_at: Instant::now(),
         })
@@ -193,7 +195,7 @@ impl ClusterGroup {
             id: None,
             command: command.clone(),
         };
-        self.group_state
+        self.applied_state
             .apply_envelopes(&commands.iter().map(to_envelope).collect::<Vec<_>>())
     }
 
@@ -202,7 +204,7 @@ impl ClusterGroup {
     /// metadata group.
     pub fn apply_fences(&mut self, object_group: &mut ObjectGroup) -> io::Result<()> {
         let fences_result = self
-            .group_state
+            .applied_state
             .state_machine
             .read(|table, _| pending_fences(table, OBJECT_GROUP_ID, usize::MAX));
         let fences = fences_result.map_err(io::Error::other)?;
@@ -216,21 +218,21 @@ impl ClusterGroup {
             },
             config_version: ConfigVersion(u64::MAX),
             command: IndexCommand::Fence {
-                number: fence_number,
+                fence_number,
                 fence,
             },
         };
         object_group.apply_commands(&fences.into_iter().map(to_envelope).collect::<Vec<_>>())?;
         self.apply_commands(&[ClusterCommand::FenceDone {
             group: OBJECT_GROUP_ID,
-            number: last_fence_number,
+            fence_number: last_fence_number,
         }])
         .map(drop)
     }
 
     /// Makes all applied entries durable.
     pub fn checkpoint(&self) -> io::Result<()> {
-        self.group_state
+        self.applied_state
             .state_machine
             .tables()
             .checkpoint()
@@ -253,7 +255,7 @@ impl ClusterGroup {
                     .evaluate_query(table, applied_index, query)
             })
         };
-        self.group_state
+        self.applied_state
             .state_machine
             .read(run_query)
             .map_err(io::Error::other)
@@ -281,7 +283,7 @@ impl ClusterGroup {
             clock_reading: Some((heartbeat.clock_ms, received_at)),
         };
         self.leader_state
-            .heartbeats
+            .node_heartbeats
             .lock()
             .insert(heartbeat.node, last_heartbeat);
         Ok(encoded_bytes)
@@ -299,7 +301,7 @@ impl ClusterGroup {
             lease_timeout: None,
         };
         let view = self.leader_state.local_view().map_err(io::Error::other)?;
-        let (started_at, heartbeats) = (Instant::now(), self.leader_state.heartbeats.lock());
+        let (started_at, heartbeats) = (Instant::now(), self.leader_state.node_heartbeats.lock());
         let commands = detect(
             &view.map,
             &heartbeats,
@@ -314,12 +316,12 @@ impl ClusterGroup {
 }
 
 /// The state machine of an `ObjectGroup` or `ClusterGroup`, and its position in the simulated log.
-struct GroupState {
+struct AppliedState {
     state_machine: StateMachine,
     last_applied_log_id: Option<LogId>,
 }
 
-impl GroupState {
+impl AppliedState {
     fn open(group: MetaGroupId, tables: GroupTables, dir: &Path) -> io::Result<Self> {
         let state_machine = StateMachine::open(group, tables, dir).map_err(io::Error::other)?;
         let last_applied_log_id = state_machine

@@ -34,17 +34,20 @@ impl ChangedParts {
     };
 
     /// Returns what may have changed between two overviews (summaries) of group 0's state. `table`
-    /// must hold the state that `current` describes.
+    /// must hold the state that `current_overview` describes.
     pub(super) fn between(
-        previous: &ClusterOverview,
-        current: &ClusterOverview,
+        previous_overview: &ClusterOverview,
+        current_overview: &ClusterOverview,
         table: &dyn Table,
     ) -> Result<Self, TableError> {
-        let (previous_fence_number, current_fence_number) =
-            (previous.last_fence_number, current.last_fence_number);
+        let (previous_fence_number, current_fence_number) = (
+            previous_overview.last_fence_number,
+            current_overview.last_fence_number,
+        );
         // `state_mark` changes when the state is bootstrapped or restored, and a restore can also
         // lower the fence number. The fences do not show what changed in those cases.
-        if previous.state_mark != current.state_mark || previous_fence_number > current_fence_number
+        if previous_overview.state_mark != current_overview.state_mark
+            || previous_fence_number > current_fence_number
         {
             return Ok(Self::ALL);
         }
@@ -53,8 +56,8 @@ impl ChangedParts {
         }
         // Fences can be read only through `pending_fences`, which lists those that a given group
         // has not committed yet. Find a group that has committed none of the new fences.
-        let lagging_groups = current
-            .committed_fences
+        let lagging_groups = current_overview
+            .committed_fence_numbers
             .iter()
             .filter(|(_, committed_fence_number)| *committed_fence_number <= previous_fence_number);
         let Some((lagging_group, _)) =
@@ -65,14 +68,14 @@ impl ChangedParts {
         let fences = pending_fences(table, *lagging_group, EXAMINED_FENCES_MAX)?;
         if fences
             .last()
-            .is_none_or(|(number, _)| *number < current_fence_number)
+            .is_none_or(|(fence_number, _)| *fence_number < current_fence_number)
         {
             return Ok(Self::ALL);
         }
         let mut changed_parts = Self::NOTHING;
         for (_, fence) in fences
             .iter()
-            .filter(|(number, _)| *number > previous_fence_number)
+            .filter(|(fence_number, _)| *fence_number > previous_fence_number)
         {
             changed_parts.is_map_changed |= matches!(fence, Fence::Epoch(_));
             changed_parts.is_config_changed |= matches!(fence, Fence::Config(_));
@@ -101,7 +104,7 @@ mod tests {
         };
         let create_bucket = ClusterCommand::CreateBucket {
             name: BucketName::new("photos").unwrap(),
-            owner: "root".to_owned(),
+            owner_access_key: "root".to_owned(),
             created_ms: 1,
         };
         let grant_lease = ClusterCommand::GrantLease {
@@ -109,7 +112,7 @@ mod tests {
         };
         let fence_done = |fence_number: u64| ClusterCommand::FenceDone {
             group: MetaGroupId(1),
-            number: fence_number,
+            fence_number,
         };
         let [access_key, secret_key, display_name] = ["root", "secret", "root"].map(str::to_owned);
         let root_user = Some(User {
@@ -156,7 +159,7 @@ mod tests {
                 only_map_changed,
             ),
         ];
-        for (command, expected) in commands_and_expected_changes {
+        for (command, expected_parts) in commands_and_expected_changes {
             let previous_map_and_config = (
                 cluster_map(&table).unwrap(),
                 cluster_config(&table).unwrap(),
@@ -172,7 +175,7 @@ mod tests {
                 &table,
             )
             .unwrap();
-            assert_eq!(changed_parts, expected, "{command:?}");
+            assert_eq!(changed_parts, expected_parts, "{command:?}");
             assert!(
                 changed_parts.is_map_changed
                     || previous_map_and_config.0 == cluster_map(&table).unwrap(),

@@ -12,8 +12,9 @@ use crate::server::levels::FeatureLevels;
 use crate::server::repair_rate::RepairRate;
 use crate::state::{
     ClusterOverview, cluster_config, cluster_config_from_base, cluster_map, cluster_overview,
-    config_page, config_updates, key_slots_batch, last_backup_before_restore, load_backup_series,
-    load_backups, load_locations, load_splits, rebalance_rate, removed_ids, was_any_id_removed,
+    config_page, config_updates, key_slots_batch, last_backup_before_restore, load_backup_catalog,
+    load_backup_series, load_locations, load_rebalance_rate, load_split_status, removed_ids,
+    was_any_id_removed,
 };
 use crate::table::{Table, TableError};
 use parking_lot::Mutex;
@@ -39,7 +40,7 @@ const HANDLE_REPORT_TTL: Duration = Duration::from_secs(10);
 
 /// The decoded state of group 0 at one log index.
 pub(super) struct ClusterView {
-    applied_log_index: u64,
+    applied_index: u64,
     pub(super) map: Arc<ClusterMap>,
     pub(super) config: Arc<Config>,
     pub(super) overview: ClusterOverview,
@@ -89,7 +90,7 @@ pub(super) struct ClusterGroupState {
     delta_history: Mutex<DeltaHistory>,
     versions_tx: watch::Sender<WatchedVersions>,
     /// Each node's latest heartbeat. Only the leader receives heartbeats.
-    pub(super) heartbeats: Mutex<BTreeMap<NodeId, LastHeartbeat>>,
+    pub(super) node_heartbeats: Mutex<BTreeMap<NodeId, LastHeartbeat>>,
     /// When the gateway that holds each lease last sent a heartbeat. Until the first heartbeat,
     /// this is when the leader first saw the lease. Maintained only on the leader.
     pub(super) lease_heartbeats: Mutex<BTreeMap<LeaseId, Instant>>,
@@ -114,7 +115,7 @@ impl ClusterGroupState {
         suspect_after: Duration,
         out_after: Option<Duration>,
     ) -> Self {
-        let (versions_tx, heartbeats) = (watch::Sender::default(), Mutex::default());
+        let (versions_tx, node_heartbeats) = (watch::Sender::default(), Mutex::default());
         let (lease_heartbeats, repair_rate, feature_levels) =
             (Mutex::default(), Mutex::default(), FeatureLevels::default());
         let (newest_view, delta_history) = (Mutex::new(None), Mutex::default());
@@ -123,7 +124,7 @@ impl ClusterGroupState {
             newest_view,
             delta_history,
             versions_tx,
-            heartbeats,
+            node_heartbeats,
             lease_heartbeats,
             handle_reports: Mutex::default(),
             repair_rate,
@@ -189,10 +190,10 @@ impl ClusterGroupState {
                 }
             }
             ClusterQuery::DiskStatuses => {
-                let heartbeats = self.heartbeats.lock();
-                let member_heartbeats = heartbeats
+                let node_heartbeats = self.node_heartbeats.lock();
+                let member_heartbeats = node_heartbeats
                     .iter()
-                    .filter(|(node, _)| view.map.nodes.contains_key(node));
+                    .filter(|(node_id, _)| view.map.nodes.contains_key(node_id));
                 ClusterResponse::DiskStatuses(
                     member_heartbeats
                         .flat_map(|(_, heartbeat)| heartbeat.disk_statuses.clone())
@@ -202,7 +203,7 @@ impl ClusterGroupState {
             ClusterQuery::Level => {
                 ClusterResponse::Level(self.feature_levels.status(view.overview.feature_level))
             }
-            ClusterQuery::Backups => ClusterResponse::Backups(load_backups(table)?),
+            ClusterQuery::Backups => ClusterResponse::Backups(load_backup_catalog(table)?),
             ClusterQuery::BackupSeries => ClusterResponse::BackupSeries(load_backup_series(table)?),
             ClusterQuery::BackupsBeforeRestore => {
                 ClusterResponse::BackupsBeforeRestore(last_backup_before_restore(table)?)
@@ -228,7 +229,11 @@ impl ClusterGroupState {
                 })
             }
             ClusterQuery::LeaseAlive { lease } => {
-                let is_alive = view.overview.leases.iter().any(|(id, _)| *id == lease);
+                let is_alive = view
+                    .overview
+                    .leases
+                    .iter()
+                    .any(|(lease_id, _)| *lease_id == lease);
                 if is_alive {
                     self.lease_heartbeats.lock().insert(lease, Instant::now());
                 }
@@ -243,26 +248,26 @@ impl ClusterGroupState {
                 ClusterResponse::HandlesReported
             }
             ClusterQuery::Status => {
-                let Some(cluster) = view.overview.cluster else {
+                let Some(cluster) = view.overview.cluster_id else {
                     return Err(TableError::Store(
                         "the cluster has not been bootstrapped".to_owned(),
                     ));
                 };
-                let heartbeats = self.heartbeats.lock();
+                let node_heartbeats = self.node_heartbeats.lock();
                 // Omit removed nodes.
                 let member_heartbeats = || {
-                    heartbeats
+                    node_heartbeats
                         .iter()
-                        .filter(|(node, _)| view.map.nodes.contains_key(node))
+                        .filter(|(node_id, _)| view.map.nodes.contains_key(node_id))
                 };
-                let node_silence_ms = member_heartbeats().map(|(node, heartbeat)| {
-                    (*node, heartbeat.received_at.elapsed().as_millis() as u64)
+                let node_silence_ms = member_heartbeats().map(|(node_id, heartbeat)| {
+                    (*node_id, heartbeat.received_at.elapsed().as_millis() as u64)
                 });
-                let is_suspect = |(node, heartbeat): &(&NodeId, &LastHeartbeat)| {
+                let is_suspect = |(node_id, heartbeat): &(&NodeId, &LastHeartbeat)| {
                     let is_up = view
                         .map
                         .nodes
-                        .get(*node)
+                        .get(*node_id)
                         .is_some_and(|node| node.state == NodeState::Up);
                     is_up && heartbeat.received_at.elapsed() > self.suspect_after
                 };
@@ -274,26 +279,26 @@ impl ClusterGroupState {
                     node_silence_ms: node_silence_ms.collect(),
                     suspected_nodes: member_heartbeats()
                         .filter(is_suspect)
-                        .map(|(node, _)| *node)
+                        .map(|(node_id, _)| *node_id)
                         .collect(),
                     repair: member_heartbeats()
-                        .map(|(node, heartbeat)| (*node, heartbeat.repair))
+                        .map(|(node_id, heartbeat)| (*node_id, heartbeat.repair))
                         .collect(),
                     gc: member_heartbeats()
-                        .map(|(node, heartbeat)| (*node, heartbeat.gc))
+                        .map(|(node_id, heartbeat)| (*node_id, heartbeat.gc))
                         .collect(),
                     scrub: member_heartbeats()
-                        .map(|(node, heartbeat)| (*node, heartbeat.scrub))
+                        .map(|(node_id, heartbeat)| (*node_id, heartbeat.scrub))
                         .collect(),
                     holder_silence_ms: self.lease_silence_ms(),
                     disks: member_heartbeats()
-                        .map(|(node, heartbeat)| (*node, heartbeat.disk_statuses.clone()))
+                        .map(|(node_id, heartbeat)| (*node_id, heartbeat.disk_statuses.clone()))
                         .collect(),
                     offline_disks: member_heartbeats()
-                        .map(|(node, heartbeat)| (*node, heartbeat.offline_disks.clone()))
+                        .map(|(node_id, heartbeat)| (*node_id, heartbeat.offline_disks.clone()))
                         .collect(),
                     disk_metrics: member_heartbeats()
-                        .map(|(node, heartbeat)| (*node, heartbeat.disk_metrics.clone()))
+                        .map(|(node_id, heartbeat)| (*node_id, heartbeat.disk_metrics.clone()))
                         .collect(),
                     node_out_after_ms: Some(self.out_after.unwrap_or_default().as_millis() as u64),
                     handles: self.recent_handle_reports(),
@@ -306,7 +311,9 @@ impl ClusterGroupState {
         let lease_heartbeats = self.lease_heartbeats.lock();
         lease_heartbeats
             .iter()
-            .map(|(lease, last_seen)| (*lease, last_seen.elapsed().as_millis() as u64))
+            .map(|(lease_id, last_heartbeat_at)| {
+                (*lease_id, last_heartbeat_at.elapsed().as_millis() as u64)
+            })
             .collect()
     }
 
@@ -334,7 +341,7 @@ impl ClusterGroupState {
         let previous_view: Option<Arc<ClusterView>> = self.newest_view.lock().clone();
         if let Some(view) = previous_view
             .as_ref()
-            .filter(|view| view.applied_log_index == applied_index)
+            .filter(|view| view.applied_index == applied_index)
         {
             return Ok(Arc::clone(view));
         }
@@ -360,12 +367,12 @@ impl ClusterGroupState {
             None => cluster_config(table)?,
         };
         let (rebalance_limits, splits, group_locations) = (
-            rebalance_rate(table)?,
-            load_splits(table)?,
+            load_rebalance_rate(table)?,
+            load_split_status(table)?,
             load_locations(table)?,
         );
         let view = Arc::new(ClusterView {
-            applied_log_index: applied_index,
+            applied_index,
             map,
             config,
             overview,
@@ -379,12 +386,12 @@ impl ClusterGroupState {
         let newest_view: Option<Arc<ClusterView>> = self.newest_view.lock().clone();
         if newest_view
             .as_ref()
-            .is_none_or(|newest_cached| newest_cached.applied_log_index < applied_index)
+            .is_none_or(|newest_view| newest_view.applied_index < applied_index)
         {
-            if let Some(newest_cached) = newest_view {
-                delta_history.record_map_change(&newest_cached.map, &view.map);
+            if let Some(newest_view) = newest_view {
+                delta_history.record_map_change(&newest_view.map, &view.map);
                 if view.overview.feature_level < CONFIG_ENTRIES_LEVEL {
-                    delta_history.record_config_change(&newest_cached.config, &view.config);
+                    delta_history.record_config_change(&newest_view.config, &view.config);
                 }
             }
             *self.newest_view.lock() = Some(Arc::clone(&view));
@@ -409,16 +416,16 @@ impl ClusterGroupState {
                     join_result => join_result,
                 };
             if let Ok(Ok(view)) = view_result {
-                let min_committed_fence = view
+                let min_committed_fence_number = view
                     .overview
-                    .committed_fences
+                    .committed_fence_numbers
                     .iter()
-                    .map(|(_, number)| *number)
+                    .map(|(_, fence_number)| *fence_number)
                     .min();
                 let versions = WatchedVersions {
                     map_epoch: view.map.epoch,
                     config_version: view.config.version,
-                    last_completed_fence_number: min_committed_fence.unwrap_or(0),
+                    last_completed_fence_number: min_committed_fence_number.unwrap_or(0),
                     last_scrub_request_number: view.overview.last_scrub_request,
                 };
                 self.versions_tx.send_if_modified(|current_versions| {

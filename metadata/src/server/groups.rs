@@ -85,7 +85,7 @@ impl HostedGroups {
     }
 
     /// Registers a started group.
-    pub(super) fn add(&self, group: RaftGroup) {
+    pub(super) fn register(&self, group: RaftGroup) {
         let (group_id, mut absent_groups) = (group.id.0, self.absent_groups.lock());
         absent_groups.departed_groups.remove(&group_id);
         absent_groups.cleaned_up_groups.remove(&group_id);
@@ -96,7 +96,7 @@ impl HostedGroups {
     }
 
     /// Unregisters a group that has moved to other replicas, so that lookups no longer find it.
-    pub(super) fn remove(&self, group_id: u16) {
+    pub(super) fn mark_departed(&self, group_id: u16) {
         let mut absent_groups = self.absent_groups.lock();
         absent_groups.departed_groups.insert(group_id);
         absent_groups.groups_to_start.remove(&group_id);

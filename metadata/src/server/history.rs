@@ -109,9 +109,9 @@ impl<T: Serialize> DeltaChain<T> {
             delta: Arc::new(delta),
         });
         let total_bytes = |deltas: &VecDeque<VersionDelta<T>>| {
-            deltas
-                .iter()
-                .fold(0, |sum: usize, entry| sum.saturating_add(entry.encoded_len))
+            deltas.iter().fold(0, |sum: usize, version_delta| {
+                sum.saturating_add(version_delta.encoded_len)
+            })
         };
         while deltas.len() > DELTAS_MAX || total_bytes(deltas) > full_bytes / 2 {
             deltas.pop_front();
@@ -122,12 +122,12 @@ impl<T: Serialize> DeltaChain<T> {
         let first_index: usize = self
             .0
             .iter()
-            .position(|entry| entry.from_version == version)?;
+            .position(|version_delta| version_delta.from_version == version)?;
         Some(
             self.0
                 .iter()
                 .skip(first_index)
-                .map(|entry| Arc::clone(&entry.delta))
+                .map(|version_delta| Arc::clone(&version_delta.delta))
                 .collect(),
         )
     }
@@ -141,15 +141,15 @@ mod tests {
     use tenfour_types::{BucketId, BucketName, NodeId};
 
     fn map_at_epoch(epoch: u64) -> ClusterMap {
-        let make_node = |id: u32| {
-            let state = if u64::from(id) == epoch % 200 {
+        let make_node = |node_id: u32| {
+            let state = if u64::from(node_id) == epoch % 200 {
                 NodeState::Down
             } else {
                 NodeState::Up
             };
             let endpoints = vec!["tcp:10.0.0.1:7000".to_owned()];
             (
-                NodeId(id),
+                NodeId(node_id),
                 Node {
                     endpoints,
                     rack: "r".to_owned(),

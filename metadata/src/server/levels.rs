@@ -73,7 +73,7 @@ impl FeatureLevels {
 
     /// Returns an error message if a process whose highest supported level is `max_level` is too
     /// old for the cluster.
-    pub(super) fn reject_if_too_old(&self, max_level: Level) -> Option<String> {
+    pub(super) fn error_if_too_old(&self, max_level: Level) -> Option<String> {
         let cluster_level = Level(self.cluster_level.load(Ordering::Relaxed));
         (max_level < cluster_level).then(|| {
             format!(
@@ -137,7 +137,8 @@ pub(super) async fn monitor_feature_levels(core: Arc<ReplicaCore>) {
                 .lock() = None;
             continue;
         }
-        if view.overview.cluster.is_none() || view.overview.feature_level >= Level::process_max() {
+        if view.overview.cluster_id.is_none() || view.overview.feature_level >= Level::process_max()
+        {
             continue;
         }
         let membership = core
@@ -154,7 +155,7 @@ pub(super) async fn monitor_feature_levels(core: Arc<ReplicaCore>) {
             .feature_levels
             .older_client_count
             .load(Ordering::Relaxed);
-        let blockers = upgrade_blockers(
+        let blockers = describe_upgrade_blockers(
             &view.map,
             &core.cluster_state.feature_levels.node_levels.lock(),
             &levels_by_replica,
@@ -222,7 +223,7 @@ pub(super) async fn fetch_highest_common_level(
 }
 
 /// Describes the processes that prevent raising the cluster to the newest level.
-fn upgrade_blockers(
+fn describe_upgrade_blockers(
     map: &ClusterMap,
     node_levels: &BTreeMap<NodeId, Level>,
     levels_by_replica: &BTreeMap<u64, Option<Level>>,
@@ -236,15 +237,20 @@ fn upgrade_blockers(
         )),
         None => Some(format!("{process_name} has not reported its feature level")),
     };
-    let replica_blockers = levels_by_replica.iter().filter_map(|(id, max_level)| {
-        describe_blocker(format!("metadata replica {id}"), *max_level)
-    });
+    let replica_blockers = levels_by_replica
+        .iter()
+        .filter_map(|(replica_id, max_level)| {
+            describe_blocker(format!("metadata replica {replica_id}"), *max_level)
+        });
     let member_nodes = map
         .nodes
         .iter()
         .filter(|(_, node)| node.state != NodeState::Out);
-    let node_blockers = member_nodes.filter_map(|(id, _)| {
-        describe_blocker(format!("node {}", id.0), node_levels.get(id).copied())
+    let node_blockers = member_nodes.filter_map(|(node_id, _)| {
+        describe_blocker(
+            format!("node {}", node_id.0),
+            node_levels.get(node_id).copied(),
+        )
     });
     let client_blocker = (older_client_count > 0).then(|| {
         format!(
@@ -279,7 +285,7 @@ mod tests {
         let levels_by_replica =
             BTreeMap::from([(1, Some(new_level)), (2, Some(old_level)), (4, None)]);
         let node_levels = BTreeMap::from([(NodeId(1), old_level)]);
-        let blockers = upgrade_blockers(&map, &node_levels, &levels_by_replica, 2);
+        let blockers = describe_upgrade_blockers(&map, &node_levels, &levels_by_replica, 2);
         assert_eq!(blockers.len(), 5, "{blockers:?}");
         assert_eq!(
             blockers[0],
@@ -288,7 +294,7 @@ mod tests {
         assert_eq!(blockers[3], "node 2 has not reported its feature level");
         let node_levels = BTreeMap::from([(NodeId(1), new_level), (NodeId(2), new_level)]);
         assert!(
-            upgrade_blockers(
+            describe_upgrade_blockers(
                 &map,
                 &node_levels,
                 &BTreeMap::from([(1, Some(new_level))]),

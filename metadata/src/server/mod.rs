@@ -177,7 +177,7 @@ impl MetadataServerConfig {
 pub(crate) struct ReplicaCore {
     id: u64,
     incarnation: u128,
-    peers: BTreeMap<u64, HostPort>,
+    configured_replica_addresses: BTreeMap<u64, HostPort>,
     /// Configured and discovered addresses of the other replicas.
     other_peer_addresses: Vec<HostPort>,
     heartbeat_timeouts: HeartbeatTimeouts,
@@ -186,7 +186,7 @@ pub(crate) struct ReplicaCore {
     peer_links: Arc<PeerLinks>,
     groups: HostedGroups,
     /// The object metadata groups that were known at startup.
-    startup_group_ids: Vec<MetaGroupId>,
+    startup_object_group_ids: Vec<MetaGroupId>,
     cluster_state: Arc<ClusterGroupState>,
     /// One lock per group, held during a membership change.
     membership_locks: Vec<Mutex<()>>,
@@ -199,7 +199,7 @@ pub(crate) struct ReplicaCore {
 
 /// Failure to initialize a group's membership.
 #[derive(Debug, thiserror::Error)]
-enum InitialiseError {
+enum GroupInitError {
     #[error("this replica does not host that metadata group")]
     NoSuchGroup,
     #[error(transparent)]
@@ -219,7 +219,7 @@ impl ReplicaCore {
     /// Returns the object metadata groups that were known at startup, including those hosted on
     /// other replicas.
     fn startup_object_groups(&self) -> impl Iterator<Item = MetaGroupId> + '_ {
-        self.startup_group_ids.iter().copied()
+        self.startup_object_group_ids.iter().copied()
     }
 
     /// Looks up a member of group 0, according to this replica's copy of the membership.
@@ -253,17 +253,17 @@ impl ReplicaCore {
     }
 
     /// Initializes a group that has no log yet. Does nothing if it has one.
-    async fn initialise_group(
+    async fn initialize_group(
         &self,
         group_id: u16,
         members: BTreeMap<u64, Replica>,
-    ) -> Result<(), InitialiseError> {
+    ) -> Result<(), GroupInitError> {
         let Some(group) = self.hosted_group(group_id) else {
-            return Err(InitialiseError::NoSuchGroup);
+            return Err(GroupInitError::NoSuchGroup);
         };
         match group.raft.initialize(members).await {
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
-            Err(error) => Err(InitialiseError::Raft(error.into())),
+            Err(error) => Err(GroupInitError::Raft(error.into())),
         }
     }
 

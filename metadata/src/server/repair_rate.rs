@@ -14,7 +14,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(super) struct RepairRate {
-    last_reported_bytes: BTreeMap<NodeId, u64>,
+    last_bytes_by_node: BTreeMap<NodeId, u64>,
     total_bytes: u64,
     /// Samples of `total_bytes` from the last minute, at most one per second.
     total_bytes_samples: VecDeque<(Instant, u64)>,
@@ -39,7 +39,7 @@ impl RepairRate {
         }
         for (node, reported_bytes) in bytes_by_node {
             let previous_bytes = self
-                .last_reported_bytes
+                .last_bytes_by_node
                 .insert(node, reported_bytes)
                 .unwrap_or(reported_bytes);
             self.total_bytes += reported_bytes

@@ -10,7 +10,7 @@
 
 use super::rows::{
     self, BucketClosedState, CompletedUploadRow, CompletedVersionRow, GroupHead, LeaseRow,
-    ManifestHead, PartHead, ReleaseQueueRow, ReplacedRow, UploadRow, VersionRow,
+    ManifestHead, PartHead, ReleaseQueueRow, ReplacedVersionRow, UploadRow, VersionRow,
 };
 use super::{
     apply_cluster_command, apply_object_group_command, cluster_config, cluster_map,
@@ -45,9 +45,9 @@ const NODES_OR_DISKS_MAX: usize = 24;
 /// accepts a client's commands only under a lease, which is a gateway's session. It therefore
 /// starts with leases 1 and 2 granted.
 pub fn index_commands(mut bytes: &[u8]) -> bool {
-    let mut test_group = InMemoryObjectGroup::new();
+    let mut object_group = InMemoryObjectGroup::new();
     for (fence_number, lease_id) in [(1, LeaseId(1)), (2, LeaseId(2))] {
-        test_group.apply_fence(fence_number, Fence::LeaseGranted(lease_id));
+        object_group.apply_fence(fence_number, Fence::LeaseGranted(lease_id));
     }
     let mut decoded_step_count = 0;
     while let Some((step_tag, rest)) = bytes
@@ -56,12 +56,13 @@ pub fn index_commands(mut bytes: &[u8]) -> bool {
     {
         let remaining_bytes = match *step_tag {
             QUERY_TAG => decode_next::<IndexQuery>(rest).map(|(query, rest)| {
-                let response = query_object_group(&test_group.table, test_group.log_index, &query);
+                let response =
+                    query_object_group(&object_group.table, object_group.log_index, &query);
                 assert!(response.is_ok(), "{query:?} returned {response:?}");
                 rest
             }),
             COMMAND_TAG => decode_next::<Envelope<IndexCommand>>(rest).map(|(envelope, rest)| {
-                test_group.apply_and_check_retry(&envelope);
+                object_group.apply_and_check_retry(&envelope);
                 rest
             }),
             _ => None,
@@ -69,8 +70,10 @@ pub fn index_commands(mut bytes: &[u8]) -> bool {
         let Some(rest) = remaining_bytes else { break };
         (bytes, decoded_step_count) = (rest, decoded_step_count + 1);
     }
-    assert!(is_stripe_index_consistent(&test_group.table).is_ok_and(|is_consistent| is_consistent));
-    assert!(is_usage_consistent(&test_group.table).is_ok_and(|is_consistent| is_consistent));
+    assert!(
+        is_stripe_index_consistent(&object_group.table).is_ok_and(|is_consistent| is_consistent)
+    );
+    assert!(is_usage_consistent(&object_group.table).is_ok_and(|is_consistent| is_consistent));
     decoded_step_count > 0
 }
 
@@ -78,29 +81,30 @@ pub fn index_commands(mut bytes: &[u8]) -> bool {
 /// create fences, which are numbered changes that group 0 forwards to the other groups. The fences
 /// are applied to group 1.
 pub fn cluster_commands(mut bytes: &[u8]) -> bool {
-    let (mut cluster_tables, mut test_group) = (MemoryTable::default(), InMemoryObjectGroup::new());
+    let (mut cluster_table, mut object_group) =
+        (MemoryTable::default(), InMemoryObjectGroup::new());
     let mut decoded_step_count = 0;
     while let Some((ClusterEnvelope { id, command }, rest)) =
         decode_next(bytes).filter(|_| decoded_step_count < STEPS_MAX)
     {
         (bytes, decoded_step_count) = (rest, decoded_step_count + 1);
-        if is_too_slow_to_fuzz(&command, &cluster_tables) {
+        if is_too_slow_to_fuzz(&command, &cluster_table) {
             continue;
         }
-        let result = apply_cluster_command(&mut cluster_tables, id, &command);
+        let result = apply_cluster_command(&mut cluster_table, id, &command);
         let Ok(outcome) = result else {
             panic!("{command:?} corrupted the table: {result:?}")
         };
         if id.is_some() {
-            let retry_result = apply_cluster_command(&mut cluster_tables, id, &command);
+            let retry_result = apply_cluster_command(&mut cluster_table, id, &command);
             assert!(
                 retry_result.is_ok_and(|repeated_outcome| repeated_outcome == outcome),
                 "{command:?} got a different reply when repeated"
             );
         }
-        apply_pending_fences(&mut cluster_tables, &mut test_group);
+        apply_pending_fences(&mut cluster_table, &mut object_group);
     }
-    assert!(cluster_overview(&cluster_tables).is_ok() && cluster_config(&cluster_tables).is_ok());
+    assert!(cluster_overview(&cluster_table).is_ok() && cluster_config(&cluster_table).is_ok());
     decoded_step_count > 0
 }
 
@@ -108,7 +112,7 @@ fn decode_next<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, &[u8])> {
     postcard::take_from_bytes(bytes).ok()
 }
 
-fn is_too_slow_to_fuzz(command: &ClusterCommand, cluster_tables: &MemoryTable) -> bool {
+fn is_too_slow_to_fuzz(command: &ClusterCommand, cluster_table: &MemoryTable) -> bool {
     match command {
         ClusterCommand::BuildPlacementGroups { count } => {
             count.is_none_or(|count| count > PLACEMENT_GROUPS_MAX)
@@ -118,7 +122,7 @@ fn is_too_slow_to_fuzz(command: &ClusterCommand, cluster_tables: &MemoryTable) -
             ..
         } => *object_group_count > OBJECT_GROUPS_MAX,
         ClusterCommand::RegisterNode { disks, .. } => {
-            let map = cluster_map(cluster_tables).unwrap_or_default();
+            let map = cluster_map(cluster_table).unwrap_or_default();
             map.nodes.len() > NODES_OR_DISKS_MAX
                 || map.disks.len() + disks.len() > NODES_OR_DISKS_MAX
         }
@@ -127,20 +131,20 @@ fn is_too_slow_to_fuzz(command: &ClusterCommand, cluster_tables: &MemoryTable) -
 }
 
 /// Applies group 1's pending fences to its tables, as the leader of group 0 does.
-fn apply_pending_fences(cluster_tables: &mut MemoryTable, test_group: &mut InMemoryObjectGroup) {
-    let fences = pending_fences(cluster_tables, OBJECT_GROUP_ID, usize::MAX).unwrap_or_default();
+fn apply_pending_fences(cluster_table: &mut MemoryTable, object_group: &mut InMemoryObjectGroup) {
+    let fences = pending_fences(cluster_table, OBJECT_GROUP_ID, usize::MAX).unwrap_or_default();
     let Some(last_fence_number) = fences.last().map(|(number, _)| *number) else {
         return;
     };
     for (fence_number, fence) in fences {
-        test_group.apply_fence(fence_number, fence);
+        object_group.apply_fence(fence_number, fence);
     }
     let fence_done_command = ClusterCommand::FenceDone {
         group: OBJECT_GROUP_ID,
-        number: last_fence_number,
+        fence_number: last_fence_number,
     };
     assert!(
-        apply_cluster_command(cluster_tables, None, &fence_done_command)
+        apply_cluster_command(cluster_table, None, &fence_done_command)
             .is_ok_and(|outcome| outcome.reply.is_ok())
     );
 }
@@ -168,7 +172,7 @@ impl InMemoryObjectGroup {
             sequence: 0,
         };
         let command = IndexCommand::Fence {
-            number: fence_number,
+            fence_number,
             fence,
         };
         let reply = self
@@ -239,7 +243,7 @@ pub fn rows(bytes: &[u8]) -> bool {
         check_round_trip::<BucketClosedState>,
         check_round_trip::<UploadRow>,
         check_round_trip::<CompletedUploadRow>,
-        check_round_trip::<ReplacedRow>,
+        check_round_trip::<ReplacedVersionRow>,
         check_round_trip::<ReleaseQueueRow>,
         |bytes| {
             check_round_trip::<Manifest>(bytes)
@@ -333,8 +337,8 @@ fn check_noncurrent_key(key: &[u8]) -> bool {
 }
 
 fn check_command_key(key: &[u8]) -> bool {
-    keys::parse_command(key).is_some_and(|command_id| {
-        assert_eq!(keys::command(command_id), key);
+    keys::parse_command_id(key).is_some_and(|command_id| {
+        assert_eq!(keys::encode_command_id(command_id), key);
         true
     })
 }
@@ -354,8 +358,8 @@ mod tests {
         BucketChange, BucketSettings, IdentityChange, ObjectLock, Quota,
     };
     use tenfour_metadata_client::api::index::{
-        AttributeChange, DeleteConditions, EventKind, EventNotification, NewVersion,
-        VersionsRequest,
+        AttributeChange, DeleteConditions, EventKind, EventNotification, ListVersionsRequest,
+        NewVersion,
     };
     use tenfour_metadata_client::api::index::{
         DisplacedShard, ListRequest, Precondition, QuotaShare, SlotMove, StripeSelector, Watermark,
@@ -476,7 +480,7 @@ mod tests {
         let (first_version_id, bucket) = (VersionId::new(5, 1 << 40), BUCKET);
         let versions_request = |bucket, delimiter: Option<&str>, start_after| {
             let delimiter = delimiter.map(str::to_owned);
-            VersionsRequest {
+            ListVersionsRequest {
                 bucket,
                 prefix: String::new(),
                 delimiter,
@@ -501,7 +505,7 @@ mod tests {
             command_step(
                 0,
                 IndexCommand::Fence {
-                    number: 3,
+                    fence_number: 3,
                     fence: Fence::Time(40),
                 },
             ),
@@ -715,7 +719,15 @@ mod tests {
             source_disk: DiskId(4),
             destination_disk: DiskId(5),
         };
-        let fence_step = |number, fence| command_step(0, IndexCommand::Fence { number, fence });
+        let fence_step = |fence_number, fence| {
+            command_step(
+                0,
+                IndexCommand::Fence {
+                    fence_number,
+                    fence,
+                },
+            )
+        };
         let fences_seed = concat_steps(&[
             put_step(1, "k", 5),
             fence_step(
@@ -799,7 +811,7 @@ mod tests {
             }),
         ]);
         let selectors = vec![
-            StripeSelector::Group(PlacementGroupId(0)),
+            StripeSelector::PlacementGroup(PlacementGroupId(0)),
             StripeSelector::OverridesOfSlot(PlacementGroupId(0), slot_move.shard_index),
         ];
         let stripe_listing_seed = concat_steps(&[
@@ -943,7 +955,7 @@ mod tests {
             enabled: true,
             root: name == "root",
         };
-        let bootstrap = ClusterCommand::Bootstrap {
+        let bootstrap_command = ClusterCommand::Bootstrap {
             cluster: ClusterId([1; 16]),
             metadata_group_count: 2,
             root_user: Some(make_user("root")),
@@ -954,12 +966,12 @@ mod tests {
             rack: "r".into(),
             disks: vec![(DiskId(node_id), 10)],
         };
-        let name = BucketName::new("photos").unwrap();
+        let bucket_name = BucketName::new("photos").unwrap();
         let buckets_seed = concat_steps(&[
-            encode_with_next_id(bootstrap.clone()),
+            encode_with_next_id(bootstrap_command.clone()),
             encode_with_next_id(ClusterCommand::CreateBucket {
-                name,
-                owner: "root".into(),
+                name: bucket_name,
+                owner_access_key: "root".into(),
                 created_ms: 5,
             }),
             encode_with_next_id(ClusterCommand::CloseBucket {
@@ -985,11 +997,11 @@ mod tests {
             encode_with_next_id(ClusterCommand::EndLease { lease: LeaseId(2) }),
             encode_with_next_id(ClusterCommand::FenceDone {
                 group: MetaGroupId(2),
-                number: 3,
+                fence_number: 3,
             }),
         ]);
         let nodes_seed = concat_steps(&[
-            encode_with_next_id(bootstrap.clone()),
+            encode_with_next_id(bootstrap_command.clone()),
             encode_with_next_id(register_node_command(1)),
             encode_with_next_id(register_node_command(2)),
             encode_with_next_id(ClusterCommand::BuildPlacementGroups { count: Some(2) }),
@@ -1023,9 +1035,9 @@ mod tests {
             bootstrap_for_growth,
             bootstrap_for_settings,
             bootstrap_for_quotas,
-        ] = [&bootstrap, &bootstrap, &bootstrap].map(Clone::clone);
+        ] = [&bootstrap_command, &bootstrap_command, &bootstrap_command].map(Clone::clone);
         let repair_seed = concat_steps(&[
-            encode_with_next_id(bootstrap),
+            encode_with_next_id(bootstrap_command),
             encode_with_next_id(register_node_command(1)),
             encode_with_next_id(register_node_command(2)),
             encode_with_next_id(ClusterCommand::BuildPlacementGroups { count: Some(2) }),
@@ -1046,11 +1058,11 @@ mod tests {
         };
         let state_mark_seed = concat_steps(&[
             encode_with_next_id(ClusterCommand::SetStateMark {
-                expected_mark: None,
+                expected_mark_id: None,
                 state_mark,
             }),
             encode_with_next_id(ClusterCommand::SetStateMark {
-                expected_mark: Some(1 << 100),
+                expected_mark_id: Some(1 << 100),
                 state_mark: StateMark {
                     adopts_all_shards: true,
                     ..state_mark
@@ -1093,7 +1105,7 @@ mod tests {
             encode_with_next_id(ClusterCommand::CloseNodeToWrites { node: NodeId(2) }),
             encode_with_next_id(ClusterCommand::RemoveNode { node: NodeId(2) }),
         ]);
-        let name = BucketName::new("vault").unwrap();
+        let bucket_name = BucketName::new("vault").unwrap();
         let object_lock = ObjectLock::default();
         let settings = BucketSettings {
             versioning: Versioning::Enabled,
@@ -1107,8 +1119,8 @@ mod tests {
         let settings_seed = concat_steps(&[
             encode_with_next_id(bootstrap_for_settings),
             encode_with_next_id(ClusterCommand::CreateBucketWithSettings {
-                name,
-                owner: "root".into(),
+                name: bucket_name,
+                owner_access_key: "root".into(),
                 created_ms: 5,
                 settings,
             }),
@@ -1146,7 +1158,7 @@ mod tests {
             let name = BucketName::new(name).unwrap();
             ClusterCommand::CreateBucket {
                 name,
-                owner: "root".into(),
+                owner_access_key: "root".into(),
                 created_ms: 5,
             }
         };
@@ -1155,10 +1167,10 @@ mod tests {
                 max_objects: None,
                 max_bytes: Some(7),
             };
-            let (bucket, quota) = (BucketId(1), Quota::default());
+            let (bucket, expected_quota) = (BucketId(1), Quota::default());
             ClusterCommand::DistributeQuota {
                 bucket,
-                quota,
+                expected_quota,
                 expected_revision,
                 shares: vec![(MetaGroupId(1), share)],
             }
@@ -1211,7 +1223,7 @@ mod tests {
         else {
             unreachable!()
         };
-        let replaced_row = ReplacedRow {
+        let replaced_row = ReplacedVersionRow {
             replaced_at_index: 5,
             bucket: BUCKET,
             key: "k".into(),
@@ -1314,7 +1326,7 @@ mod tests {
             ),
             (
                 "command-key",
-                key_with_selector(13, keys::command(manifest_version)),
+                key_with_selector(13, keys::encode_command_id(manifest_version)),
             ),
             (
                 "version",

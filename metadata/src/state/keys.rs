@@ -209,16 +209,19 @@ pub(super) fn split_at(child_id: MetaGroupId) -> Vec<u8> {
     tagged_key(tag::SPLIT_LOG_INDEX, &child_id.0.to_be_bytes())
 }
 
-pub(super) fn last_committed_fence(group: MetaGroupId) -> Vec<u8> {
-    tagged_key(tag::LAST_COMMITTED_FENCE, &group.0.to_be_bytes())
+pub(super) fn last_committed_fence(meta_group_id: MetaGroupId) -> Vec<u8> {
+    tagged_key(tag::LAST_COMMITTED_FENCE, &meta_group_id.0.to_be_bytes())
 }
 
 pub(super) fn replaced_disk(disk: DiskId) -> Vec<u8> {
     tagged_key(tag::REPLACED_DISK, &disk.0.to_be_bytes())
 }
 
-pub(super) fn slot_move_epoch(group: PlacementGroupId, shard_index: ShardIndex) -> Vec<u8> {
-    let mut key = tagged_key(tag::SLOT_MOVE_EPOCH, &group.0.to_be_bytes());
+pub(super) fn slot_move_epoch(
+    placement_group_id: PlacementGroupId,
+    shard_index: ShardIndex,
+) -> Vec<u8> {
+    let mut key = tagged_key(tag::SLOT_MOVE_EPOCH, &placement_group_id.0.to_be_bytes());
     key.push(u8::from(shard_index));
     key
 }
@@ -251,12 +254,12 @@ pub(super) fn parse_stripe_with_overrides(key: &[u8]) -> Option<StripeId> {
 /// Key of an entry in the stripe table's secondary index. Entries sort by selector, then by stripe.
 /// If `stripe` is `None`, returns the prefix of all of the selector's entries.
 pub(super) fn stripe_index_entry(selector: StripeSelector, stripe: Option<StripeId>) -> Vec<u8> {
-    let (kind, group_or_disk_id, shard_index) = match selector {
-        StripeSelector::Group(group) => (0, group.0, None),
+    let (selector_kind, group_or_disk_id, shard_index) = match selector {
+        StripeSelector::PlacementGroup(group) => (0, group.0, None),
         StripeSelector::OverridesOfSlot(group, index) => (1, group.0, Some(index)),
         StripeSelector::OverridesToDisk(disk) => (2, disk.0, None),
     };
-    let mut key = tagged_key(tag::STRIPE_INDEX, &[kind]);
+    let mut key = tagged_key(tag::STRIPE_INDEX, &[selector_kind]);
     key.extend(group_or_disk_id.to_be_bytes());
     key.extend(shard_index.map(u8::from));
     key.extend(stripe.into_iter().flat_map(StripeId::to_bytes));
@@ -265,14 +268,14 @@ pub(super) fn stripe_index_entry(selector: StripeSelector, stripe: Option<Stripe
 
 /// The inverse of [`stripe_index_entry`], for a complete key.
 pub(super) fn parse_stripe_index_entry(key: &[u8]) -> Option<(StripeSelector, StripeId)> {
-    let (&[tag::STRIPE_INDEX, kind], rest) = key.split_first_chunk()? else {
+    let (&[tag::STRIPE_INDEX, selector_kind], rest) = key.split_first_chunk()? else {
         return None;
     };
     let (&id_bytes, rest) = rest.split_first_chunk()?;
     let group_or_disk_id = u32::from_be_bytes(id_bytes);
-    let (selector, stripe_bytes) = match kind {
+    let (selector, stripe_bytes) = match selector_kind {
         0 => (
-            StripeSelector::Group(PlacementGroupId(group_or_disk_id)),
+            StripeSelector::PlacementGroup(PlacementGroupId(group_or_disk_id)),
             rest,
         ),
         1 => {
@@ -297,15 +300,19 @@ pub(super) fn parse_stripe_index_entry(key: &[u8]) -> Option<(StripeSelector, St
     ))
 }
 
-/// Key prefix of an epoch's `PLACEMENT_SLOT_MOVE` rows. `group` narrows the prefix to one placement
+/// Key prefix of an epoch's `PLACEMENT_SLOT_MOVE` rows. `placement_group_id` narrows the prefix to one placement
 /// group. Passing `shard_index` as well gives a complete key.
 pub(super) fn placement_slot_moves(
     epoch: Epoch,
-    group: Option<PlacementGroupId>,
+    placement_group_id: Option<PlacementGroupId>,
     shard_index: Option<ShardIndex>,
 ) -> Vec<u8> {
     let mut key = state_with_number(tag::PLACEMENT_SLOT_MOVE, epoch.0);
-    key.extend(group.into_iter().flat_map(|group| group.0.to_be_bytes()));
+    key.extend(
+        placement_group_id
+            .into_iter()
+            .flat_map(|group| group.0.to_be_bytes()),
+    );
     key.extend(shard_index.map(u8::from));
     key
 }
@@ -327,15 +334,15 @@ pub(super) fn parse_placement_slot_move(
     ))
 }
 
-pub(super) fn command(id: CommandId) -> Vec<u8> {
+pub(super) fn encode_command_id(id: CommandId) -> Vec<u8> {
     let mut key = Vec::with_capacity(16);
     key.extend_from_slice(&id.lease.0.to_be_bytes());
     key.extend_from_slice(&id.sequence.to_be_bytes());
     key
 }
 
-/// The inverse of [`command`].
-pub(super) fn parse_command(key: &[u8]) -> Option<CommandId> {
+/// The inverse of [`encode_command_id`].
+pub(super) fn parse_command_id(key: &[u8]) -> Option<CommandId> {
     let (&lease_bytes, sequence_bytes) = key.split_first_chunk::<8>()?;
     let sequence = u64::from_be_bytes(sequence_bytes.try_into().ok()?);
     Some(CommandId {
@@ -345,18 +352,18 @@ pub(super) fn parse_command(key: &[u8]) -> Option<CommandId> {
 }
 
 /// The prefix of all [`pin`] keys of a version.
-pub(super) fn pins_of(manifest_version: CommandId) -> Vec<u8> {
-    tagged_key(tag::PIN, &command(manifest_version))
+pub(super) fn pins_prefix(manifest_version: CommandId) -> Vec<u8> {
+    tagged_key(tag::PIN, &encode_command_id(manifest_version))
 }
 
 pub(super) fn pin(manifest_version: CommandId, pin_id: CommandId) -> Vec<u8> {
-    [pins_of(manifest_version), command(pin_id)].concat()
+    [pins_prefix(manifest_version), encode_command_id(pin_id)].concat()
 }
 
 /// The inverse of [`pin`].
 pub(super) fn parse_pin(key: &[u8]) -> Option<(CommandId, CommandId)> {
-    let (version_bytes, pin_id_bytes) = key.get(1..)?.split_at_checked(16)?;
-    parse_command(version_bytes).zip(parse_command(pin_id_bytes))
+    let (manifest_version_bytes, pin_id_bytes) = key.get(1..)?.split_at_checked(16)?;
+    parse_command_id(manifest_version_bytes).zip(parse_command_id(pin_id_bytes))
 }
 
 /// Row key of a current object. An empty or partial `key` gives a prefix for scans.
@@ -448,24 +455,25 @@ pub(super) fn bucket_of_version(row_key: &[u8]) -> Option<BucketId> {
 
 /// Returns the bucket and object key of a version row, or `None` for a pointer or tombstone.
 pub(super) fn parse_version(row_key: &[u8]) -> Option<(BucketId, String)> {
-    let (bucket, (bucket_bytes, key)) = (bucket_of_version(row_key)?, row_key.split_first_chunk()?);
+    let (bucket, (bucket_bytes, key_bytes)) =
+        (bucket_of_version(row_key)?, row_key.split_first_chunk()?);
     let is_noncurrent = u64::from_be_bytes(*bucket_bytes) & NONCURRENT_BIT != 0;
     let key = if is_noncurrent {
         parse_noncurrent(row_key)?
     } else {
-        String::from_utf8(key.to_vec()).ok()?
+        String::from_utf8(key_bytes.to_vec()).ok()?
     };
     Some((bucket, key))
 }
 
 /// Returns the bucket and object key of any row in `Space::Objects`, including pointers.
 pub(super) fn parse_bucket_and_key(row_key: &[u8]) -> Option<(BucketId, String)> {
-    let (bucket_bytes, key) = row_key.split_first_chunk()?;
+    let (bucket_bytes, key_bytes) = row_key.split_first_chunk()?;
     let flagged_bucket_id = u64::from_be_bytes(*bucket_bytes);
     let key = if flagged_bucket_id & NONCURRENT_BIT != 0 {
         parse_noncurrent(row_key)?
     } else {
-        String::from_utf8(key.to_vec()).ok()?
+        String::from_utf8(key_bytes.to_vec()).ok()?
     };
     Some((
         BucketId(flagged_bucket_id & !(NONCURRENT_BIT | POINTER_BIT | TOMBSTONE_BIT)),
@@ -484,19 +492,19 @@ pub(super) fn bucket_of_upload(row_key: &[u8]) -> Option<BucketId> {
 
 /// Returns the smallest key that sorts after all keys with this prefix. Trailing 0xff bytes are
 /// dropped, because they cannot be incremented.
-pub(super) fn prefix_end(mut key: Vec<u8>) -> Vec<u8> {
-    while let Some(last_byte) = key.pop() {
+pub(super) fn prefix_end(mut prefix: Vec<u8>) -> Vec<u8> {
+    while let Some(last_byte) = prefix.pop() {
         if last_byte < u8::MAX {
-            key.push(last_byte + 1);
+            prefix.push(last_byte + 1);
             break;
         }
     }
-    key
+    prefix
 }
 
 pub(super) fn upload(upload_tag: u8, bucket: BucketId, key: &str, upload: UploadId) -> Vec<u8> {
     let mut row_key = uploads_of_key(upload_tag, bucket, key);
-    row_key.extend_from_slice(&command(upload.0));
+    row_key.extend_from_slice(&encode_command_id(upload.0));
     row_key
 }
 
@@ -535,21 +543,21 @@ fn append_escaped(out: &mut Vec<u8>, text: &str) {
 /// Extracts the object key and upload id from an upload's row key.
 pub(super) fn parse_upload(row_key: &[u8]) -> Option<(String, UploadId)> {
     let (key, id_bytes) = unescape(row_key.get(9..)?)?;
-    Some((key, UploadId(parse_command(id_bytes)?)))
+    Some((key, UploadId(parse_command_id(id_bytes)?)))
 }
 
 /// Decodes an escaped string, and returns it with the bytes after its terminator.
 fn unescape(mut rest: &[u8]) -> Option<(String, &[u8])> {
-    let mut key = Vec::with_capacity(rest.len());
+    let mut text_bytes = Vec::with_capacity(rest.len());
     loop {
         match rest {
-            [0, 0, tail @ ..] => return Some((String::from_utf8(key).ok()?, tail)),
+            [0, 0, tail @ ..] => return Some((String::from_utf8(text_bytes).ok()?, tail)),
             [0, u8::MAX, tail @ ..] => {
-                key.push(0);
+                text_bytes.push(0);
                 rest = tail;
             }
             [byte, tail @ ..] => {
-                key.push(*byte);
+                text_bytes.push(*byte);
                 rest = tail;
             }
             [] => return None,
@@ -559,7 +567,7 @@ fn unescape(mut rest: &[u8]) -> Option<(String, &[u8])> {
 
 /// Key of a part. Part number 0 gives a key that sorts before all parts of the upload.
 pub(super) fn part(upload_id: UploadId, part_number: u32) -> Vec<u8> {
-    let mut row_key = command(upload_id.0);
+    let mut row_key = encode_command_id(upload_id.0);
     row_key.extend_from_slice(&part_number.to_be_bytes());
     row_key
 }
@@ -573,7 +581,7 @@ pub(super) fn release_queue_item(
 ) -> Vec<u8> {
     let mut row_key = Vec::with_capacity(25);
     row_key.extend_from_slice(&log_index.to_be_bytes());
-    row_key.extend_from_slice(&command(command_id));
+    row_key.extend_from_slice(&encode_command_id(command_id));
     row_key.push(item_number);
     row_key
 }
@@ -609,9 +617,9 @@ mod tests {
 
     #[test]
     fn noncurrent_versions_sort_by_key_then_newest_first() {
-        let id = |sequence| VersionId::new(sequence, 5);
+        let version_id = |sequence| VersionId::new(sequence, 5);
         let row_keys = [("a", 9), ("a", 2), ("a\0", 3), ("a/b", 1)]
-            .map(|(key, sequence)| noncurrent_version(BucketId(7), key, id(sequence)));
+            .map(|(key, sequence)| noncurrent_version(BucketId(7), key, version_id(sequence)));
         assert!(
             row_keys.is_sorted()
                 && row_keys

@@ -97,7 +97,7 @@ pub(super) struct CompletedVersionRow {
 
 /// An object version that was overwritten or deleted. Kept until its data has been freed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) struct ReplacedRow {
+pub(super) struct ReplacedVersionRow {
     /// Log index of the overwrite or delete. Once `GroupHead::release_floor` reaches this index,
     /// the version can no longer be read, because its data may already be partly freed.
     ///
@@ -207,7 +207,7 @@ impl VersionRow {
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, TableError> {
-        let (attributes, manifest_bytes) = split_version_row(bytes)?;
+        let (attributes, manifest_bytes) = split_attributes_from_manifest(bytes)?;
         match postcard::take_from_bytes(manifest_bytes) {
             Ok((manifest, [])) => Ok(Self {
                 attributes,
@@ -219,7 +219,7 @@ impl VersionRow {
 
     /// Decodes the attributes and only the leading fields of the manifest.
     pub(super) fn decode_head(bytes: &[u8]) -> Result<(Attributes, ManifestHead), TableError> {
-        let (attributes, manifest_bytes) = split_version_row(bytes)?;
+        let (attributes, manifest_bytes) = split_attributes_from_manifest(bytes)?;
         let head = postcard::take_from_bytes(manifest_bytes)
             .map_err(|_| decode_error::<ManifestHead>())?
             .0;
@@ -240,7 +240,7 @@ impl VersionRow {
 }
 
 /// Splits a version row into its attributes and the encoded manifest.
-fn split_version_row(bytes: &[u8]) -> Result<(Attributes, &[u8]), TableError> {
+fn split_attributes_from_manifest(bytes: &[u8]) -> Result<(Attributes, &[u8]), TableError> {
     match bytes.split_first() {
         Some((&ROW_FORMAT_VERSION, manifest_bytes)) => Ok((Attributes::default(), manifest_bytes)),
         Some((&ROW_WITH_ATTRIBUTES_FORMAT_VERSION, rest)) => {

@@ -120,11 +120,11 @@ impl LogDatabase {
         self.data_file
             .sync_data()
             .map_err(|error| self.io_error(&error))?;
-        self.check_dir_exists()
+        self.check_not_unlinked()
     }
 
     /// Fails if the database file has been unlinked, as when its directory was removed.
-    pub(crate) fn check_dir_exists(&self) -> Result<(), StoreError> {
+    pub(crate) fn check_not_unlinked(&self) -> Result<(), StoreError> {
         match self.data_file.metadata() {
             Ok(metadata) if metadata.nlink() == 0 => Err(self
                 .io_error(&"the metadata database file or its directory was removed while in use")),
@@ -495,7 +495,7 @@ impl LogDatabase {
 
     /// Returns `true` if no group has any log entry or record, such as a vote. Records under
     /// `PROCESS_GROUP_ID` do not count.
-    pub(crate) fn is_unused(&self) -> Result<bool, StoreError> {
+    pub(crate) fn has_no_raft_state(&self) -> Result<bool, StoreError> {
         let group_record_keys = self.records_tree.iter().keys().filter(
             |key| !matches!(key, Ok(key) if key.starts_with(&PROCESS_GROUP_ID.to_be_bytes())),
         );

@@ -143,7 +143,7 @@ impl ReplicaIdentity {
         let identity = match database.get_record::<Self>(PROCESS_GROUP_ID, IDENTITY_RECORD)? {
             None => self,
             Some(stored_identity)
-                if database.is_unused()?
+                if database.has_no_raft_state()?
                     && Self {
                         incarnation: self.incarnation,
                         ..stored_identity

@@ -80,12 +80,12 @@ impl InMemoryLogState {
                 .is_some_and(|last_id| index <= last_id.index)
     }
 
-    fn push(&mut self, entry: Entry, bytes: usize) {
+    fn push(&mut self, entry: Entry, entry_bytes: usize) {
         if self.last_log_id.is_none() {
             self.first_index = entry.log_id.index;
         }
         self.last_log_id = Some(entry.log_id);
-        self.cache.push(entry, bytes);
+        self.cache.push(entry, entry_bytes);
     }
 }
 
@@ -199,7 +199,7 @@ impl LogStore {
     /// Returns how long openraft has been blocked on this log. openraft does no other work for the
     /// group while it is blocked.
     pub(crate) fn stall_duration(&self) -> Duration {
-        self.stall_tracker.duration()
+        self.stall_tracker.stall_duration()
     }
 
     /// Bytes appended since the process started.
@@ -239,7 +239,7 @@ impl LogStore {
         let mut collector = EntryCollector::new(start_index, end_index, bytes_max);
         while let Some(uncached_range) = self.extend_from_cache(&mut collector) {
             // Read in batches, so that a long log need not fit in memory.
-            let (batch_start, batch_end) = (
+            let (batch_start_index, batch_end_index) = (
                 uncached_range.start,
                 uncached_range
                     .end
@@ -247,7 +247,7 @@ impl LogStore {
             );
             let (database, group_id) = (Arc::clone(&self.database), self.group_id);
             let join_result = tokio::task::spawn_blocking(move || {
-                database.read_entries(group_id, batch_start, batch_end)
+                database.read_entries(group_id, batch_start_index, batch_end_index)
             })
             .await;
             // A concurrent purge or truncation may have removed entries during the read. If so,
@@ -255,7 +255,7 @@ impl LogStore {
             if !self
                 .log_state
                 .lock()
-                .is_available(batch_start, self.seen_truncation_count)
+                .is_available(batch_start_index, self.seen_truncation_count)
             {
                 break;
             }
@@ -265,7 +265,7 @@ impl LogStore {
                 read_result
                     .map_err(|error| self.storage_error(ErrorVerb::Read, error.to_string()))?,
             );
-            if collector.next_index == batch_start {
+            if collector.next_index == batch_start_index {
                 break;
             }
         }
@@ -414,9 +414,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             // all cached entries are already on disk.
             log_state.cache.evict_to_limit();
             for entry in &entries {
-                let bytes = estimate_entry_bytes(entry);
-                total_bytes += bytes as u64;
-                log_state.push(entry.clone(), bytes);
+                let entry_bytes = estimate_entry_bytes(entry);
+                total_bytes += entry_bytes as u64;
+                log_state.push(entry.clone(), entry_bytes);
             }
         }
         self.appended_bytes

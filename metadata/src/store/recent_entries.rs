@@ -34,9 +34,9 @@ impl RecentEntries {
         None
     }
 
-    pub(super) fn push(&mut self, entry: Entry, bytes: usize) {
-        self.total_bytes += bytes;
-        self.entries.push_back((entry, bytes));
+    pub(super) fn push(&mut self, entry: Entry, entry_bytes: usize) {
+        self.total_bytes += entry_bytes;
+        self.entries.push_back((entry, entry_bytes));
     }
 
     pub(super) fn evict_to_limit(&mut self) {
@@ -92,12 +92,12 @@ impl EntryCollector {
     /// Adds entries, each given with its size in bytes. Stops when the collector is complete, or at
     /// an entry whose index is not `next_index`.
     pub(super) fn extend(&mut self, entries: impl IntoIterator<Item = (Entry, usize)>) {
-        for (entry, bytes) in entries {
+        for (entry, entry_bytes) in entries {
             if self.is_complete() || entry.log_id.index != self.next_index {
                 return;
             }
             self.next_index += 1;
-            self.remaining_bytes = self.remaining_bytes.saturating_sub(bytes);
+            self.remaining_bytes = self.remaining_bytes.saturating_sub(entry_bytes);
             self.entries.push(entry);
         }
     }
@@ -109,7 +109,7 @@ mod tests {
     use crate::raft_types::LogId;
     use openraft::{CommittedLeaderId, EntryPayload};
 
-    fn entry(index: u64) -> (Entry, usize) {
+    fn entry_with_size(index: u64) -> (Entry, usize) {
         let log_id = LogId::new(CommittedLeaderId::new(1, 1), index);
         (
             Entry {
@@ -124,17 +124,17 @@ mod tests {
     fn collector_takes_cached_entries_only_after_the_earlier_ones_from_disk() {
         let mut cache = RecentEntries::default();
         (5..10)
-            .map(entry)
+            .map(entry_with_size)
             .for_each(|(entry, bytes)| cache.push(entry, bytes));
         let mut collector = EntryCollector::new(3, 9, usize::MAX);
         assert_eq!(cache.copy_into_collector(&mut collector), Some(3..5));
         assert!(collector.entries.is_empty());
-        collector.extend([entry(4)]);
+        collector.extend([entry_with_size(4)]);
         assert!(
             collector.entries.is_empty(),
             "an entry after a gap is ignored"
         );
-        collector.extend([entry(3), entry(4), entry(6)]);
+        collector.extend([entry_with_size(3), entry_with_size(4), entry_with_size(6)]);
         assert_eq!(cache.copy_into_collector(&mut collector), None);
         let indexes: Vec<u64> = collector
             .entries

@@ -29,7 +29,7 @@ impl StallTracker {
 
     /// Returns how long log operations have been pending without any of them completing, or zero if
     /// none is pending.
-    pub(super) fn duration(&self) -> Duration {
+    pub(super) fn stall_duration(&self) -> Duration {
         self.0
             .lock()
             .stalled_since
@@ -52,13 +52,13 @@ mod tests {
     #[test]
     fn stall_lasts_until_all_guards_drop() {
         let tracker = StallTracker::default();
-        assert_eq!(tracker.duration(), Duration::ZERO);
+        assert_eq!(tracker.stall_duration(), Duration::ZERO);
         let (first_guard, second_guard) = (tracker.start_operation(), tracker.start_operation());
         std::thread::sleep(Duration::from_millis(2));
-        assert!(tracker.duration() >= Duration::from_millis(2));
+        assert!(tracker.stall_duration() >= Duration::from_millis(2));
         drop(first_guard);
         assert!(tracker.0.lock().stalled_since.is_some());
         drop(second_guard);
-        assert_eq!(tracker.duration(), Duration::ZERO);
+        assert_eq!(tracker.stall_duration(), Duration::ZERO);
     }
 }

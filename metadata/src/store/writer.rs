@@ -174,11 +174,13 @@ impl Writer {
     pub(crate) fn stop(self) {
         let Self {
             request_sender,
-            join_handle: thread,
+            join_handle: shared_join_handle,
             ..
         } = self;
         drop(request_sender);
-        if let Some(join_handle) = Arc::into_inner(thread).and_then(OnceLock::into_inner) {
+        if let Some(join_handle) =
+            Arc::into_inner(shared_join_handle).and_then(OnceLock::into_inner)
+        {
             let _ = join_handle.join();
         }
     }
@@ -263,7 +265,7 @@ impl WriterThread {
                 } => {
                     self.marks_file
                         .lower_mark(*group_id, *first_removed_index)
-                        .map_err(io_to_store_error)?;
+                        .map_err(marks_file_error)?;
                     self.database
                         .remove_entries(*group_id, *first_removed_index, u64::MAX)?;
                 }
@@ -284,7 +286,7 @@ impl WriterThread {
                     if departure.is_cleaned_up {
                         self.marks_file
                             .lower_mark(*group_id, 0)
-                            .map_err(io_to_store_error)?;
+                            .map_err(marks_file_error)?;
                         // Cancel the group's pending deletions. If the replica rejoins, its new log
                         // may start below the purged index, and they would delete its new entries.
                         self.pending_deletions
@@ -307,7 +309,7 @@ impl WriterThread {
         }
         self.database.flush_and_sync()?;
         self.update_durability_marks(batch)
-            .map_err(io_to_store_error)?;
+            .map_err(marks_file_error)?;
         self.flush_count += 1;
         if self.flush_count.is_multiple_of(FLUSHES_PER_BLOB_CHECK) {
             self.database.check_no_blobs()?;
@@ -375,7 +377,7 @@ impl WriterThread {
     }
 }
 
-fn io_to_store_error(error: std::io::Error) -> StoreError {
+fn marks_file_error(error: std::io::Error) -> StoreError {
     StoreError::Writer {
         reason: error.to_string(),
     }

@@ -40,7 +40,7 @@ const FILES_MAX: usize = 32;
 pub(super) struct ChangeLog {
     dir: PathBuf,
     append_state: Mutex<AppendState>,
-    max_file_bytes: usize,
+    file_rotation_bytes: usize,
 }
 
 #[derive(Default)]
@@ -57,7 +57,7 @@ impl ChangeLog {
         Self {
             dir,
             append_state: Mutex::default(),
-            max_file_bytes: FILE_ROTATION_BYTES,
+            file_rotation_bytes: FILE_ROTATION_BYTES,
         }
     }
 
@@ -65,7 +65,7 @@ impl ChangeLog {
     /// fails, logs a warning and drops the record.
     pub(super) fn record_changes(&self, log_indexes: &RangeInclusive<u64>, changes: &Changes) {
         let mut append_state = self.append_state.lock();
-        match self.append(&mut append_state, log_indexes, changes) {
+        match self.append_record(&mut append_state, log_indexes, changes) {
             Ok(()) => append_state.last_write_failed = false,
             Err(error) => {
                 // The failed write may have left a partial record. Readers stop at a partial
@@ -82,7 +82,7 @@ impl ChangeLog {
         }
     }
 
-    fn append(
+    fn append_record(
         &self,
         append_state: &mut AppendState,
         log_indexes: &RangeInclusive<u64>,
@@ -92,7 +92,7 @@ impl ChangeLog {
         if append_state
             .file
             .as_ref()
-            .is_some_and(|(_, file_len)| *file_len >= self.max_file_bytes)
+            .is_some_and(|(_, file_len)| *file_len >= self.file_rotation_bytes)
         {
             append_state.file = None;
         }
@@ -440,7 +440,7 @@ mod tests {
     fn changes_are_available_only_from_recorded_entries() {
         let dir = tempfile::tempdir().unwrap();
         let log = ChangeLog {
-            max_file_bytes: 40,
+            file_rotation_bytes: 40,
             ..ChangeLog::new(dir.path().join("changed"))
         };
         assert_eq!(
@@ -521,7 +521,7 @@ mod tests {
     fn oldest_files_are_removed_at_limit() {
         let dir = tempfile::tempdir().unwrap();
         let log = ChangeLog {
-            max_file_bytes: 1,
+            file_rotation_bytes: 1,
             ..ChangeLog::new(dir.path().to_owned())
         };
         let last_index = 3 * FILES_MAX as u64;

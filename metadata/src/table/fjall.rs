@@ -215,7 +215,7 @@ impl FjallStore {
         self.current_generation.load().database.write_buffer_size()
     }
 
-    fn consistent_view(&self) -> SnapshotView {
+    fn consistent_view(&self) -> ConsistentView {
         let generation = self.current_generation.load_full();
         // The order of the next two lines keeps a partial commit from being visible. If a commit is
         // in progress at the second line, the view uses `pre_commit_snapshot`, which hides the
@@ -223,7 +223,7 @@ impl FjallStore {
         // which has all of that commit's changes.
         let newest_snapshot = generation.database.snapshot();
         let pre_commit_snapshot = generation.pre_commit_snapshot.load_full();
-        SnapshotView {
+        ConsistentView {
             snapshot: pre_commit_snapshot.map_or(newest_snapshot, Arc::unwrap_or_clone),
             generation,
         }
@@ -233,9 +233,9 @@ impl FjallStore {
 impl Store for FjallStore {
     fn read<R>(
         &self,
-        read: impl FnOnce(&dyn Table) -> Result<R, TableError>,
+        read_fn: impl FnOnce(&dyn Table) -> Result<R, TableError>,
     ) -> Result<R, TableError> {
-        read(&self.consistent_view())
+        read_fn(&self.consistent_view())
     }
 
     fn commit(&self, changes: Changes) -> Result<(), TableError> {
@@ -461,8 +461,8 @@ impl Generation {
             if ingestion.is_none() {
                 ingestion = Some((space, start_ingestion(space)?));
             }
-            ingestion.as_mut().map_or(Ok(()), |(_, writer)| {
-                writer.write(key, value).map_err(store_error)
+            ingestion.as_mut().map_or(Ok(()), |(_, current_ingestion)| {
+                current_ingestion.write(key, value).map_err(store_error)
             })
         })?;
         if let Some((_, last_ingestion)) = ingestion.take() {
@@ -504,12 +504,12 @@ fn keyspace_options() -> KeyspaceCreateOptions {
 }
 
 /// A consistent view of the tables. It keeps its generation's directory from being removed.
-struct SnapshotView {
+struct ConsistentView {
     snapshot: Snapshot,
     generation: Arc<Generation>,
 }
 
-impl Table for SnapshotView {
+impl Table for ConsistentView {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Vec<u8>>, TableError> {
         let keyspace = self.generation.keyspace(space);
         let stored_value = self

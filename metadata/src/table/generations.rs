@@ -58,11 +58,11 @@ pub(super) fn remove_all_except(
     store_dir: &Path,
     number_to_keep: Option<u64>,
 ) -> Result<(), TableError> {
-    for number in list(store_dir)?
+    for generation_number in list(store_dir)?
         .into_iter()
         .filter(|number| Some(*number) != number_to_keep)
     {
-        remove(store_dir, number)?;
+        remove(store_dir, generation_number)?;
     }
     Ok(())
 }

@@ -40,9 +40,9 @@ fn write_increment_in_runs(
     run_bytes_max: usize,
 ) -> Result<SnapshotSummary, TableError> {
     let mut writer = RowStreamWriter::new(out, MAGIC)?;
-    let (mut run, mut run_bytes) = (BTreeSet::new(), 0);
-    let mut write_run = |run: &mut BTreeSet<(Space, Vec<u8>)>| {
-        std::mem::take(run)
+    let (mut run_keys, mut run_bytes) = (BTreeSet::new(), 0);
+    let mut write_run = |run_keys: &mut BTreeSet<(Space, Vec<u8>)>| {
+        std::mem::take(run_keys)
             .into_iter()
             .try_for_each(|(space, key)| {
                 let value = table.get(space, &key)?;
@@ -50,16 +50,16 @@ fn write_increment_in_runs(
             })
     };
     changed_keys.visit_keys(&mut |space, key| {
-        if run.insert((space, key.to_vec())) {
+        if run_keys.insert((space, key.to_vec())) {
             run_bytes += key.len() + KEY_OVERHEAD_BYTES;
         }
         if run_bytes < run_bytes_max {
             return Ok(());
         }
         run_bytes = 0;
-        write_run(&mut run)
+        write_run(&mut run_keys)
     })?;
-    write_run(&mut run)?;
+    write_run(&mut run_keys)?;
     writer.finish()
 }
 

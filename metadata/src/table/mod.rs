@@ -205,5 +205,5 @@ pub trait Store: Send + Sync + 'static {
     /// Durably and atomically replaces all data with a snapshot. A crash leaves either the old
     /// state or the new one. If the stream is truncated, altered or in an unknown format, this
     /// fails and leaves the store unchanged.
-    fn install(&self, snapshot: &mut dyn Read) -> Result<SnapshotSummary, TableError>;
+    fn install(&self, snapshot_reader: &mut dyn Read) -> Result<SnapshotSummary, TableError>;
 }

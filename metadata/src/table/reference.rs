@@ -35,9 +35,9 @@ impl Store for MemoryStore {
     fn freeze(&self) -> Result<Box<dyn Table + Send>, TableError> {
         Ok(Box::new(MemoryTable::clone(&self.table.read())))
     }
-    fn install(&self, snapshot: &mut dyn Read) -> Result<SnapshotSummary, TableError> {
+    fn install(&self, snapshot_reader: &mut dyn Read) -> Result<SnapshotSummary, TableError> {
         let mut table = MemoryTable::default();
-        let summary = snapshot::read_snapshot(snapshot, &mut |space, key, value| {
+        let summary = snapshot::read_snapshot(snapshot_reader, &mut |space, key, value| {
             table.put(space, key.to_vec(), value.to_vec());
             Ok(())
         })?;

@@ -211,11 +211,11 @@ fn chunk_key(space: Space, key: &[u8], chunk_number: usize) -> Vec<u8> {
 
 /// Splits a value into chunks, each prefixed with the chunk count.
 fn split_into_chunks(value: &[u8]) -> impl Iterator<Item = Vec<u8>> {
-    let count = chunk_count(value.len());
-    (0..count).map(move |chunk_number| {
+    let total_chunks = chunk_count(value.len());
+    (0..total_chunks).map(move |chunk_number| {
         let start = chunk_number * CHUNK_BYTES_MAX;
         let end = value.len().min(start + CHUNK_BYTES_MAX);
-        let mut chunk = (count as u16).to_be_bytes().to_vec();
+        let mut chunk = (total_chunks as u16).to_be_bytes().to_vec();
         chunk.extend_from_slice(value.get(start..end).unwrap_or_default());
         chunk
     })
@@ -243,28 +243,32 @@ fn load_tree(tree: &sled::Tree) -> Result<MemoryTable, TableError> {
         let (&chunk_count_bytes, chunk_data) = chunk
             .split_first_chunk::<CHUNK_NUMBER_BYTES>()
             .ok_or_else(corruption_error)?;
-        let row_key = (space, key.to_vec());
+        let space_and_key = (space, key.to_vec());
         chunk_counts.insert(
-            row_key.clone(),
+            space_and_key.clone(),
             usize::from(u16::from_be_bytes(chunk_count_bytes)),
         );
         chunks_by_row
-            .entry(row_key)
+            .entry(space_and_key)
             .or_default()
             .insert(u16::from_be_bytes(chunk_number), chunk_data.to_vec());
     }
     let mut table = MemoryTable::default();
     for ((space, key), chunks) in chunks_by_row {
         let has_contiguous_chunks = chunks.keys().copied().map(usize::from).eq(0..chunks.len());
-        let row_key = (space, key);
-        if !has_contiguous_chunks || chunk_counts.get(&row_key) != Some(&chunks.len()) {
+        let space_and_key = (space, key);
+        if !has_contiguous_chunks || chunk_counts.get(&space_and_key) != Some(&chunks.len()) {
             return Err(TableError::Corrupt(format!(
                 "a large metadata row in key space {} is incomplete: some of its chunks are \
                  missing",
                 space.name()
             )));
         }
-        table.put(space, row_key.1, chunks.into_values().flatten().collect());
+        table.put(
+            space,
+            space_and_key.1,
+            chunks.into_values().flatten().collect(),
+        );
     }
     Ok(table)
 }

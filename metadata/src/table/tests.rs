@@ -10,10 +10,10 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-fn scan_rows(table: &dyn Table, space: Space, start: &[u8]) -> Vec<(Vec<u8>, Vec<u8>)> {
+fn scan_rows(table: &dyn Table, space: Space, start_key: &[u8]) -> Vec<(Vec<u8>, Vec<u8>)> {
     let mut rows = Vec::new();
     table
-        .scan(space, start, &mut |key, value| {
+        .scan(space, start_key, &mut |key, value| {
             rows.push((key.to_vec(), value.to_vec()));
             Ok(ScanControl::Continue)
         })
@@ -104,18 +104,18 @@ fn truncated_or_altered_snapshot_is_rejected_and_leaves_store_unchanged() {
             "a snapshot truncated to {length} bytes changed the store"
         );
     }
-    let mut altered_bytes = snapshot.clone();
+    let mut altered_snapshot = snapshot.clone();
     for offset in (0..snapshot.len())
         .step_by(5003)
         .chain(0..16)
         .chain(snapshot.len() - 40..snapshot.len())
     {
-        altered_bytes[offset] ^= 0x10;
+        altered_snapshot[offset] ^= 0x10;
         assert!(
-            assert_rejected_and_check_empty(&altered_bytes),
+            assert_rejected_and_check_empty(&altered_snapshot),
             "a snapshot altered at offset {offset} changed the store"
         );
-        altered_bytes[offset] ^= 0x10;
+        altered_snapshot[offset] ^= 0x10;
     }
     let summary = store.install(&mut snapshot.as_slice()).unwrap();
     assert_eq!(summary.stream_bytes, snapshot.len() as u64);
@@ -499,15 +499,15 @@ fn commits_are_atomic_to_readers_during_flush() {
 fn corrupt_sstable_files(store_dir: &Path, space: Space) {
     // fjall numbers keyspaces from 1, in order of creation.
     let tables_dir = store_dir.join(format!("gen-2/keyspaces/{}/tables", space as usize + 1));
-    let mut damaged_file_count = 0;
+    let mut corrupted_file_count = 0;
     for sstable_entry in std::fs::read_dir(tables_dir).unwrap() {
         let path = sstable_entry.unwrap().path();
         let mut bytes = std::fs::read(&path).unwrap();
         bytes[60..68].iter_mut().for_each(|byte| *byte ^= 0xff);
         std::fs::write(path, bytes).unwrap();
-        damaged_file_count += 1;
+        corrupted_file_count += 1;
     }
-    assert!(damaged_file_count > 0);
+    assert!(corrupted_file_count > 0);
 }
 
 #[test]
@@ -537,11 +537,11 @@ fn damaged_table_is_detected_recorded_and_replaced() {
         "{:?}",
         read_stripe_row(&store)
     );
-    let reason = store.damage_reason().unwrap();
+    let damage_reason = store.damage_reason().unwrap();
     drop(store);
     assert_eq!(
         FjallStore::open(dir.path()).unwrap().damage_reason(),
-        Some(reason),
+        Some(damage_reason),
         "the damage should still be reported after a restart"
     );
 
@@ -581,8 +581,8 @@ fn sstables_survive_damaged_manifest() {
             .unwrap()
             .count()
     };
-    let current_file_bytes = std::fs::read(keyspace_dir.join("current")).unwrap();
-    let manifest_path = keyspace_dir.join(format!("v{}", current_file_bytes[0]));
+    let manifest_number_bytes = std::fs::read(keyspace_dir.join("current")).unwrap();
+    let manifest_path = keyspace_dir.join(format!("v{}", manifest_number_bytes[0]));
     let (intact_manifest, original_sstable_count) =
         (std::fs::read(&manifest_path).unwrap(), count_sstables());
     for offset in (0..intact_manifest.len()).step_by(41) {
@@ -635,20 +635,29 @@ fn journal_corruption_before_last_flush_is_reported_as_damage() {
     // Corrupt the journal in its first batch, in a later batch, and in the type tag of a journal
     // item.
     for offset in [60, 3_000, 13] {
-        let crash_image_dir = dir.path().join(format!("image-{offset}"));
-        std::fs::create_dir(&crash_image_dir).unwrap();
-        copy_dir(&dir.path().join("gen-1"), &crash_image_dir.join("gen-1"));
-        std::fs::copy(dir.path().join("CURRENT"), crash_image_dir.join("CURRENT")).unwrap();
+        let corrupted_store_dir = dir.path().join(format!("image-{offset}"));
+        std::fs::create_dir(&corrupted_store_dir).unwrap();
+        copy_dir(
+            &dir.path().join("gen-1"),
+            &corrupted_store_dir.join("gen-1"),
+        );
+        std::fs::copy(
+            dir.path().join("CURRENT"),
+            corrupted_store_dir.join("CURRENT"),
+        )
+        .unwrap();
         let mut corrupted_journal = intact_journal.clone();
         corrupted_journal[offset] ^= 0x40;
-        std::fs::write(crash_image_dir.join("gen-1/0.jnl"), corrupted_journal).unwrap();
-        let reason = FjallStore::open(&crash_image_dir).unwrap().damage_reason();
+        std::fs::write(corrupted_store_dir.join("gen-1/0.jnl"), corrupted_journal).unwrap();
+        let damage_reason = FjallStore::open(&corrupted_store_dir)
+            .unwrap()
+            .damage_reason();
         assert!(
-            reason.is_some_and(|reason| reason.contains("rows are missing")),
+            damage_reason.is_some_and(|damage_reason| damage_reason.contains("rows are missing")),
             "journal corruption at offset {offset} was not detected"
         );
         assert!(
-            FjallStore::open(&crash_image_dir)
+            FjallStore::open(&corrupted_store_dir)
                 .unwrap()
                 .damage_reason()
                 .is_some(),
@@ -658,26 +667,26 @@ fn journal_corruption_before_last_flush_is_reported_as_damage() {
 }
 
 #[test]
-fn doubted_marker_file_makes_open_verify_all_rows() {
+fn open_verifies_all_rows_if_doubted_file_exists() {
     let dir = tempfile::tempdir().unwrap();
     let store = FjallStore::open(dir.path()).unwrap();
     store
         .install(&mut snapshot_bytes(&sample_table()).as_slice())
         .unwrap();
     drop(store);
-    let doubted_marker_path = dir.path().join("gen-2.doubted");
-    std::fs::write(&doubted_marker_path, "").unwrap();
+    let doubted_file_path = dir.path().join("gen-2.doubted");
+    std::fs::write(&doubted_file_path, "").unwrap();
     assert_eq!(FjallStore::open(dir.path()).unwrap().damage_reason(), None);
-    assert!(!doubted_marker_path.exists());
+    assert!(!doubted_file_path.exists());
     corrupt_sstable_files(dir.path(), Space::ReleaseQueue);
-    std::fs::write(&doubted_marker_path, "").unwrap();
+    std::fs::write(&doubted_file_path, "").unwrap();
     assert!(
         FjallStore::open(dir.path())
             .unwrap()
             .damage_reason()
             .is_some()
     );
-    assert!(!doubted_marker_path.exists());
+    assert!(!doubted_file_path.exists());
 }
 
 #[test]
@@ -695,7 +704,7 @@ fn table_shrinks_after_half_its_rows_are_deleted() {
         }
     };
     // Writing a large row at `last_key` fills the memtable and forces a flush.
-    let (rows_per_commit, last_key) = (1000_u64, u64::MAX);
+    let (rows_per_commit, large_row_key) = (1000_u64, u64::MAX);
     let should_remove = |key: u64| key.is_multiple_of(2);
     for is_removal_pass in [false, true] {
         for first_key in (0..30 * rows_per_commit).step_by(rows_per_commit as usize) {
@@ -715,7 +724,11 @@ fn table_shrinks_after_half_its_rows_are_deleted() {
             store.commit(overlay.into_changes()).unwrap();
         }
         store
-            .commit(one_row_per_space(&[Space::Objects], last_key, 9_000_000))
+            .commit(one_row_per_space(
+                &[Space::Objects],
+                large_row_key,
+                9_000_000,
+            ))
             .unwrap();
         wait_for_flush();
     }

@@ -100,9 +100,9 @@ async fn lost_cluster_is_not_bootstrapped_again_automatically() {
         [1, 2, 3].map(|id| cluster.bootstrap_marker_paths(id)),
         Instant::now(),
     );
-    let is_marker_complete =
+    let is_marker_fully_written =
         |marker_path| std::fs::read_to_string(marker_path).is_ok_and(|text| text.ends_with('\n'));
-    while !marker_paths.iter().flatten().all(is_marker_complete) {
+    while !marker_paths.iter().flatten().all(is_marker_fully_written) {
         assert!(
             start_time.elapsed() < TIMEOUT,
             "not all bootstrap markers were written"
@@ -134,7 +134,7 @@ async fn lost_cluster_is_not_bootstrapped_again_automatically() {
         ..cluster.server_config(2)
     };
     let marker_paths = cluster.bootstrap_marker_paths(2);
-    let assert_bootstrap_rejected = async |expected_markers: &[PathBuf]| {
+    let assert_bootstrap_rejected = async |expected_marker_paths: &[PathBuf]| {
         let error = MetadataServer::start(config.clone()).await.err().unwrap();
         assert!(
             !error.is_retryable() && error.to_string().contains("restore-metadata"),
@@ -146,7 +146,7 @@ async fn lost_cluster_is_not_bootstrapped_again_automatically() {
         else {
             panic!("{error}")
         };
-        assert_eq!(marker_paths, expected_markers);
+        assert_eq!(marker_paths, expected_marker_paths);
     };
     assert_bootstrap_rejected(&marker_paths).await;
     std::fs::remove_file(&marker_paths[0]).unwrap();

@@ -87,7 +87,7 @@ async fn config_loaded_in_pages_is_consistent_despite_concurrent_changes() {
 
     let full_config = retry_until_outcome_known(async || metadata.refresh_config().await).await;
     let routing_config = retry_until_outcome_known(async || {
-        Metadata::connect_with_scope(cluster.client_config(), ConfigScope::RoutingOnly).await
+        Metadata::connect_with_scope(cluster.client_options(), ConfigScope::RoutingOnly).await
     })
     .await
     .config();

@@ -21,11 +21,11 @@ async fn start_cluster_with_sstables() -> (Cluster, ObjectWriter) {
     let mut cluster = Cluster::new_unstarted(5).await;
     cluster.start_all(true).await;
     cluster.connect().await;
-    let config = MetadataClientOptions {
+    let client_options = MetadataClientOptions {
         timeout: TIMEOUT,
-        ..cluster.client_config()
+        ..cluster.client_options()
     };
-    let writer = ObjectWriter::new(Metadata::connect(config).await.unwrap()).await;
+    let writer = ObjectWriter::new(Metadata::connect(client_options).await.unwrap()).await;
     cluster.stop_replica(3).await;
     for number in 0..60u8 {
         writer.put_object(&format!("key-{number}"), number).await;
@@ -52,7 +52,7 @@ fn corrupt_sstable_files(replica_dir: &Path, group: MetaGroupId, keyspace_dir_na
     let keyspace_dirs = list_dir(generation_dir.join("keyspaces")).filter(|path| {
         keyspace_dir_name.is_none_or(|name| path.ends_with(name)) && !path.ends_with("0")
     });
-    let mut damaged_file_count = 0;
+    let mut corrupted_file_count = 0;
     for sstable_path in keyspace_dirs.flat_map(|keyspace_dir| list_dir(keyspace_dir.join("tables")))
     {
         let mut file_contents = std::fs::read(&sstable_path).unwrap();
@@ -60,9 +60,9 @@ fn corrupt_sstable_files(replica_dir: &Path, group: MetaGroupId, keyspace_dir_na
             .iter_mut()
             .for_each(|byte| *byte ^= 0xff);
         std::fs::write(sstable_path, file_contents).unwrap();
-        damaged_file_count += 1;
+        corrupted_file_count += 1;
     }
-    assert!(damaged_file_count > 0);
+    assert!(corrupted_file_count > 0);
 }
 
 /// Waits until all replicas hold the same rows, and restarts any replica that fails. Also checks
@@ -176,11 +176,11 @@ async fn leader_with_damaged_table_steps_down() {
 async fn replica_joins_child_group_despite_damaged_child_tables() {
     let mut cluster = Cluster::start().await;
     cluster.connect().await;
-    let config = MetadataClientOptions {
+    let client_options = MetadataClientOptions {
         timeout: TIMEOUT,
-        ..cluster.client_config()
+        ..cluster.client_options()
     };
-    let writer = ObjectWriter::new(Metadata::connect(config).await.unwrap()).await;
+    let writer = ObjectWriter::new(Metadata::connect(client_options).await.unwrap()).await;
     for number in 0..60u8 {
         writer.put_object(&format!("key-{number}"), number).await;
     }

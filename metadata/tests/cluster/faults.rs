@@ -101,10 +101,10 @@ async fn failover_takes_under_3_seconds_and_loses_nothing() {
         .enumerate()
     {
         result.unwrap();
-        let last_etag_byte = write_counts[task_index].load(Ordering::Relaxed) - 1;
+        let last_write_number = write_counts[task_index].load(Ordering::Relaxed) - 1;
         assert_eq!(
             writer.read_etag_byte(&format!("{task_index}/0")).await,
-            Some(last_etag_byte as u8)
+            Some(last_write_number as u8)
         );
     }
     assert_eq!(
@@ -142,13 +142,13 @@ async fn partitioned_leader_serves_no_reads_or_writes() {
     let key = key.as_str();
     writer.put_object(key, 1).await;
     // Create a client that knows only the old leader's address.
-    let old_leader_config = MetadataClientOptions {
+    let old_leader_options = MetadataClientOptions {
         replica_addresses: vec![cluster.addresses[&old_leader_id].into()],
-        ..cluster.client_config()
+        ..cluster.client_options()
     };
     let old_leader_client = Metadata::connect(MetadataClientOptions {
         timeout: Duration::from_secs(2),
-        ..old_leader_config
+        ..old_leader_options
     })
     .await
     .unwrap();
@@ -161,18 +161,18 @@ async fn partitioned_leader_serves_no_reads_or_writes() {
             (old_leader_client.clone(), unacknowledged_put.clone());
         async move { old_leader_client.commit(group, unacknowledged_put).await }
     });
-    let other_addresses = cluster
+    let majority_addresses = cluster
         .addresses
         .iter()
         .filter(|(id, _)| **id != old_leader_id)
         .map(|(_, address)| (*address).into());
-    let majority_config = MetadataClientOptions {
-        replica_addresses: other_addresses.collect(),
-        ..cluster.client_config()
+    let majority_options = MetadataClientOptions {
+        replica_addresses: majority_addresses.collect(),
+        ..cluster.client_options()
     };
     let deadline = Instant::now() + TIMEOUT;
     let majority_client = loop {
-        match Metadata::connect(majority_config.clone()).await {
+        match Metadata::connect(majority_options.clone()).await {
             Ok(metadata) => break metadata,
             Err(error) => assert!(Instant::now() < deadline, "{error}"),
         }
@@ -228,11 +228,11 @@ async fn partitioned_leader_can_lead_again_after_its_peers_purge_their_logs() {
     let mut cluster = Cluster::new_unstarted(5).await;
     cluster.start_all(true).await;
     cluster.connect().await;
-    let config = MetadataClientOptions {
+    let client_options = MetadataClientOptions {
         timeout: TIMEOUT,
-        ..cluster.client_config()
+        ..cluster.client_options()
     };
-    let writer = ObjectWriter::new(Metadata::connect(config).await.unwrap()).await;
+    let writer = ObjectWriter::new(Metadata::connect(client_options).await.unwrap()).await;
     let group = writer.group_of("0");
     let mut keys = (0..)
         .map(|number: u32| number.to_string())
@@ -404,10 +404,13 @@ async fn removing_log_directory_stops_only_that_replica() {
     writer.put_object("key", 1).await;
     while std::fs::remove_dir_all(cluster.replica_dir(3).join("log")).is_err() {}
     writer.put_object("key", 2).await;
-    let reason = tokio::time::timeout(TIMEOUT, cluster.servers[&3].wait_for_fatal_error())
+    let fatal_error = tokio::time::timeout(TIMEOUT, cluster.servers[&3].wait_for_fatal_error())
         .await
         .unwrap();
-    assert!(reason.contains("directory was removed"), "{reason}");
+    assert!(
+        fatal_error.contains("directory was removed"),
+        "{fatal_error}"
+    );
     writer.put_object("key", 3).await;
     assert_eq!(writer.read_etag_byte("key").await, Some(3));
 }

@@ -46,14 +46,14 @@ static USED_PORTS: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
 /// no port is returned twice.
 pub fn free_address() -> SocketAddr {
     let [.., pid_high_byte, pid_middle_byte, pid_low_byte] = std::process::id().to_be_bytes();
-    let host = Ipv4Addr::new(
+    let loopback_ip = Ipv4Addr::new(
         127,
         1 + pid_high_byte % 250,
         pid_middle_byte,
         pid_low_byte.max(1),
     );
     loop {
-        let address = std::net::TcpListener::bind((host, 0))
+        let address = std::net::TcpListener::bind((loopback_ip, 0))
             .unwrap()
             .local_addr()
             .unwrap();
@@ -285,7 +285,7 @@ impl Cluster {
             .address
     }
 
-    pub fn client_config(&self) -> MetadataClientOptions {
+    pub fn client_options(&self) -> MetadataClientOptions {
         MetadataClientOptions::new(
             CLUSTER_ID,
             cluster_key(),
@@ -296,7 +296,7 @@ impl Cluster {
     pub async fn connect(&self) -> Metadata {
         let deadline = Instant::now() + TIMEOUT;
         loop {
-            match Metadata::connect(self.client_config()).await {
+            match Metadata::connect(self.client_options()).await {
                 Ok(metadata) if !metadata.index_groups().is_empty() => return metadata,
                 connect_result => assert!(Instant::now() < deadline, "{:?}", connect_result.err()),
             }
@@ -361,7 +361,7 @@ impl ObjectWriter {
         let name = BucketName::new(&name).unwrap();
         let command = ClusterCommand::CreateBucket {
             name,
-            owner: ROOT_ACCESS_KEY.to_owned(),
+            owner_access_key: ROOT_ACCESS_KEY.to_owned(),
             created_ms: 1,
         };
         let bucket = match metadata.cluster_command(command).await.unwrap().unwrap() {
@@ -433,7 +433,7 @@ impl ObjectWriter {
     }
 
     pub async fn read_object(&self, key: &str) -> Option<ObjectView> {
-        read(&self.metadata, &self.bucket, key).await
+        read_from_bucket(&self.metadata, &self.bucket, key).await
     }
 
     pub async fn read_etag_byte(&self, key: &str) -> Option<u8> {
@@ -443,7 +443,11 @@ impl ObjectWriter {
     }
 }
 
-pub async fn read(metadata: &Metadata, bucket: &Bucket, key: &str) -> Option<ObjectView> {
+pub async fn read_from_bucket(
+    metadata: &Metadata,
+    bucket: &Bucket,
+    key: &str,
+) -> Option<ObjectView> {
     let key = ObjectKey::new(key).unwrap();
     let group = metadata.group_of(bucket.id, &key);
     let query = IndexQuery::Object {

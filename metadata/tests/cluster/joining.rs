@@ -14,7 +14,7 @@ async fn valid_token_receives_join_handler_payload() {
     // A payload larger than a socket buffer.
     let payload = vec![7; 3 << 20];
     let expected_payload = payload.clone();
-    let handler: JoinHandler = Arc::new(move |join_request: &JoinRequest| {
+    let join_handler: JoinHandler = Arc::new(move |join_request: &JoinRequest| {
         match (join_request.token_id, &join_request.body[..]) {
             (7, b"node") if !join_request.config.users.is_empty() => Ok(payload.clone()),
             _ => Err("it was revoked".into()),
@@ -22,7 +22,7 @@ async fn valid_token_receives_join_handler_payload() {
     });
     let config = MetadataServerConfig {
         may_bootstrap: true,
-        join_handler: Some(handler),
+        join_handler: Some(join_handler),
         ..cluster.server_config(1)
     };
     cluster
@@ -42,9 +42,9 @@ async fn valid_token_receives_join_handler_payload() {
         try_join(cluster_key(), 8).await.err(),
         Some(JoinError::Rejected("it was revoked".to_owned()))
     );
-    let other_clusters_key = ClusterKey::from_bytes([8; 32]);
+    let foreign_cluster_key = ClusterKey::from_bytes([8; 32]);
     assert_eq!(
-        try_join(other_clusters_key, 7).await.err(),
+        try_join(foreign_cluster_key, 7).await.err(),
         Some(JoinError::UnknownToken(address.clone()))
     );
 }

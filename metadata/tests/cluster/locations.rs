@@ -36,11 +36,15 @@ async fn start_with_fourth_replica() -> (Cluster, MetadataServer, Arc<ObjectWrit
     (cluster, fourth_replica, writer)
 }
 
-fn move_command(group: MetaGroupId, from_replica_id: u64, to_replica_id: u64) -> ClusterCommand {
+fn move_command(
+    group: MetaGroupId,
+    source_replica_id: u64,
+    destination_replica_id: u64,
+) -> ClusterCommand {
     ClusterCommand::MoveGroup {
         group,
-        source_replica: from_replica_id,
-        destination_replica: to_replica_id,
+        source_replica: source_replica_id,
+        destination_replica: destination_replica_id,
     }
 }
 
@@ -317,9 +321,9 @@ async fn group_survives_leader_loss_while_move_awaits_snapshot() {
         .allowed_count
         .send_replace(initial_snapshot_count);
     let leader_id = wait_for_leader(&metadata, group).await;
-    let departing_follower_id = leader_id % 3 + 1;
+    let source_replica_id = leader_id % 3 + 1;
     metadata
-        .cluster_command(move_command(group, departing_follower_id, 4))
+        .cluster_command(move_command(group, source_replica_id, 4))
         .await
         .unwrap()
         .unwrap();
@@ -346,12 +350,7 @@ async fn group_survives_leader_loss_while_move_awaits_snapshot() {
     cluster.snapshot_gate.allowed_count.send_replace(u64::MAX);
     cluster.start_replica(leader_id).await.unwrap();
     wait_until_no_group_is_moving(&metadata).await;
-    wait_until_hosted_on(
-        &metadata,
-        group,
-        &[leader_id, departing_follower_id % 3 + 1, 4],
-    )
-    .await;
+    wait_until_hosted_on(&metadata, group, &[leader_id, source_replica_id % 3 + 1, 4]).await;
     fourth_replica.shutdown().await;
     cluster.stop_all().await;
 }

@@ -100,11 +100,11 @@ async fn lost_replica_is_replaced() {
     // Stop another original replica. The new replica must be a voter and have all data.
     cluster.stop_replica(1).await;
     let replica_addresses = vec![cluster.addresses[&2].into(), listen_address.into()];
-    let config = MetadataClientOptions {
+    let client_options = MetadataClientOptions {
         replica_addresses,
-        ..cluster.client_config()
+        ..cluster.client_options()
     };
-    let metadata = Metadata::connect(config).await.unwrap();
+    let metadata = Metadata::connect(client_options).await.unwrap();
     let new_writer = ObjectWriter {
         metadata,
         lease: writer.lease.clone(),
@@ -128,10 +128,13 @@ async fn every_replica_can_lose_its_store_and_rejoin_in_turn() {
     // Remove replica 3's directory while the replica runs. Retry, because the replica may be
     // creating files in it.
     while std::fs::remove_dir_all(cluster.replica_dir(3)).is_err() {}
-    let reason = tokio::time::timeout(TIMEOUT, cluster.servers[&3].wait_for_fatal_error())
+    let fatal_error = tokio::time::timeout(TIMEOUT, cluster.servers[&3].wait_for_fatal_error())
         .await
         .unwrap();
-    assert!(reason.contains("directory was removed"), "{reason}");
+    assert!(
+        fatal_error.contains("directory was removed"),
+        "{fatal_error}"
+    );
     wait_for_voters(&mut cluster, &writer.metadata, &[1, 2, 4]).await;
 
     // Simulate bit rot in replica 2's Raft log.
@@ -585,7 +588,7 @@ fn has_caught_up(status: &MetadataStatus, replica_id: u64) -> bool {
         .iter()
         .find(|(_, replica)| replica.replica_id == replica_id);
     // A group's current applied index is known only if its leader responded to the status request.
-    let is_reachable = |leader_id| {
+    let has_responded = |leader_id| {
         status
             .replicas
             .iter()
@@ -594,7 +597,7 @@ fn has_caught_up(status: &MetadataStatus, replica_id: u64) -> bool {
     let is_caught_up = |group_status: &GroupStatus| {
         let leader_status = status
             .group_status(group_status.group)
-            .filter(|candidate| is_reachable(candidate.leader_id));
+            .filter(|candidate| has_responded(candidate.leader_id));
         leader_status
             .is_some_and(|leader_status| leader_status.applied_index <= group_status.applied_index)
     };

@@ -6,7 +6,7 @@
 //! snapshots.
 
 use crate::harness::{
-    CLUSTER_ID, Cluster, ObjectWriter, ROOT_ACCESS_KEY, TIMEOUT, fetch_status, read,
+    CLUSTER_ID, Cluster, ObjectWriter, ROOT_ACCESS_KEY, TIMEOUT, fetch_status, read_from_bucket,
 };
 use crate::members::{wait_for_voters, wait_until_caught_up};
 use std::collections::BTreeMap;
@@ -115,15 +115,15 @@ async fn put_retained_version(writer: &ObjectWriter, key: &str, etag_byte: u8) -
             new_version,
         };
     }
-    let result = writer
+    let commit_reply = writer
         .metadata
         .commit(writer.group_of(key), envelope)
         .await
         .unwrap()
         .unwrap();
     command_ticket.mark_decided();
-    let IndexSuccess::Version(version_id) = result else {
-        panic!("{result:?}")
+    let IndexSuccess::Version(version_id) = commit_reply else {
+        panic!("{commit_reply:?}")
     };
     version_id
 }
@@ -187,14 +187,14 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
     // Keep creating buckets while the backup runs. The backup must then cope with configuration
     // changes that group 0 has committed, but not yet forwarded to the other groups.
     let (stop_tx, stop_rx) = tokio::sync::watch::channel(false);
-    let bucket_creator = tokio::spawn({
+    let create_buckets_task = tokio::spawn({
         let metadata = writer.metadata.clone();
         async move {
             for number in 0.. {
                 let name = BucketName::new(&format!("busy-{number}")).unwrap();
                 let command = ClusterCommand::CreateBucket {
                     name,
-                    owner: ROOT_ACCESS_KEY.to_owned(),
+                    owner_access_key: ROOT_ACCESS_KEY.to_owned(),
                     created_ms: 1,
                 };
                 metadata.cluster_command(command).await.unwrap().unwrap();
@@ -207,7 +207,7 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
     });
     let (catalogue, snapshots) = take_full_backup(&writer.metadata).await;
     stop_tx.send_replace(true);
-    bucket_creator.await.unwrap();
+    create_buckets_task.await.unwrap();
     writer.put_object("key-1", 99).await;
     writer.put_object("late", 1).await;
     let post_backup_lease_id = writer.metadata.acquire_lease("late").await.unwrap().id();
@@ -230,7 +230,7 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
         highest_backup_number: 6,
         disks: Vec::new(),
     };
-    let run_restore = move |should_truncate_snapshot: bool| {
+    let spawn_restore = move |should_truncate_snapshot: bool| {
         let (replica_locations, catalogue) = (replica_locations.clone(), catalogue.clone());
         let (snapshots, used_ids) = (snapshots.clone(), used_ids.clone());
         tokio::task::spawn_blocking(move || {
@@ -264,7 +264,7 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
     };
     assert!(
         matches!(
-            run_restore(false).await.unwrap(),
+            spawn_restore(false).await.unwrap(),
             Err(RestoreError::DestinationOccupied(_))
         ),
         "the restore should fail while the directories hold data"
@@ -278,24 +278,28 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
         std::fs::remove_dir_all(cluster.replica_dir(id)).unwrap();
     }
     assert!(matches!(
-        run_restore(true).await.unwrap(),
+        spawn_restore(true).await.unwrap(),
         Err(RestoreError::Backup { group: 2, .. })
     ));
     assert!(
         !cluster.replica_dir(1).exists(),
         "a failed restore should not create the replica's directory"
     );
-    run_restore(false).await.unwrap().unwrap();
+    spawn_restore(false).await.unwrap().unwrap();
 
     cluster.start_all(true).await;
     let metadata = cluster.connect().await;
     for key_number in 0..40u8 {
-        let object = read(&metadata, &writer.bucket, &format!("key-{key_number}"))
+        let object = read_from_bucket(&metadata, &writer.bucket, &format!("key-{key_number}"))
             .await
             .unwrap();
         assert_eq!(object.manifest.etag.md5[0], key_number);
     }
-    assert!(read(&metadata, &writer.bucket, "late").await.is_none());
+    assert!(
+        read_from_bucket(&metadata, &writer.bucket, "late")
+            .await
+            .is_none()
+    );
     // Check that object versions, bucket settings and Object Lock retention were restored.
     let object_lock_writer = ObjectWriter {
         metadata: metadata.clone(),
@@ -434,11 +438,11 @@ async fn each_incremental_backup_is_restorable_despite_replica_restarts() {
             "an incremental backup should be smaller than the full one"
         );
         snapshots_by_backup.insert(backup_number, incremental_snapshots);
-        let parent_number = previous_backup.catalogue.number;
+        let parent_backup_number = previous_backup.catalogue.number;
         backups.push(Backup {
             catalogue,
             series_id: 7,
-            parent_number,
+            parent_number: parent_backup_number,
             base_log_indexes: previous_log_indexes.into_iter().collect(),
         });
     }
@@ -500,7 +504,7 @@ async fn each_incremental_backup_is_restorable_despite_replica_restarts() {
         cluster.start_all(true).await;
         let metadata = cluster.connect().await;
         let read_etag_byte = async |key: String| {
-            let object = read(&metadata, &writer.bucket, &key).await;
+            let object = read_from_bucket(&metadata, &writer.bucket, &key).await;
             object.map(|object| object.manifest.etag.md5[0])
         };
         for key_number in 0..40u8 {
@@ -573,10 +577,10 @@ async fn cluster_is_restored_from_sole_surviving_replica_and_others_rejoin() {
         },
     )]);
     let lost_replica_addresses = BTreeMap::from([1, 2].map(|id| (id, address_of(id))));
-    let (survivor_dir, lost_dir) = (cluster.replica_dir(3), cluster.replica_dir(1));
+    let (survivor_dir, lost_replica_dir) = (cluster.replica_dir(3), cluster.replica_dir(1));
     let restore_task = tokio::task::spawn_blocking(move || {
         assert!(matches!(
-            SurvivingReplica::open(&lost_dir, CLUSTER_ID),
+            SurvivingReplica::open(&lost_replica_dir, CLUSTER_ID),
             Err(RestoreError::NoReplica(_))
         ));
         let survivor = SurvivingReplica::open(&survivor_dir, CLUSTER_ID)?;
@@ -617,7 +621,7 @@ async fn cluster_is_restored_from_sole_surviving_replica_and_others_rejoin() {
     cluster.start_replica(3).await.unwrap();
     let metadata = cluster.connect().await;
     for key_number in 0..40u8 {
-        let object = read(&metadata, &writer.bucket, &format!("key-{key_number}"))
+        let object = read_from_bucket(&metadata, &writer.bucket, &format!("key-{key_number}"))
             .await
             .unwrap();
         assert_eq!(object.manifest.etag.md5[0], key_number);

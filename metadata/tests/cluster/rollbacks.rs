@@ -112,12 +112,12 @@ async fn replica_stops_if_majority_has_lost_writes_that_it_applied() {
         "the write should be missing, since no running replica has it"
     );
     cluster.start_replica(1).await.unwrap();
-    let reason = tokio::time::timeout(TIMEOUT, cluster.servers[&1].wait_for_fatal_error())
+    let fatal_error = tokio::time::timeout(TIMEOUT, cluster.servers[&1].wait_for_fatal_error())
         .await
         .unwrap();
     assert!(
-        reason.contains("restore-metadata --from-replica"),
-        "{reason}"
+        fatal_error.contains("restore-metadata --from-replica"),
+        "{fatal_error}"
     );
     cluster.stop_all().await;
 }

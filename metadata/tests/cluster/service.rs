@@ -6,7 +6,7 @@
 
 use crate::harness::{
     Cluster, NODE_DOWN_AFTER, ObjectWriter, ROOT_ACCESS_KEY, TIMEOUT, cluster_key, fetch_status,
-    read,
+    read_from_bucket,
 };
 use futures::StreamExt;
 use std::net::SocketAddr;
@@ -37,7 +37,9 @@ async fn commit_is_immediately_visible_to_other_client() {
     for etag_byte in 0..50u8 {
         let key = format!("key-{}", etag_byte % 5);
         writer.put_object(&key, etag_byte).await;
-        let object = read(&other_client, &writer.bucket, &key).await.unwrap();
+        let object = read_from_bucket(&other_client, &writer.bucket, &key)
+            .await
+            .unwrap();
         assert_eq!(object.manifest.etag.md5[0], etag_byte);
     }
     let request = ListRequest {
@@ -117,10 +119,10 @@ async fn concurrent_commands_share_log_entries() {
             Some(task_number)
         );
     }
-    let entry_count = total_applied_entries(&writer.metadata).await - initial_entry_count;
+    let new_entry_count = total_applied_entries(&writer.metadata).await - initial_entry_count;
     assert!(
-        entry_count < 400,
-        "512 commands took {entry_count} log entries"
+        new_entry_count < 400,
+        "512 commands took {new_entry_count} log entries"
     );
 }
 
@@ -144,7 +146,7 @@ async fn stripe_index_backfill_completes_automatically() {
         };
         let selectors: Vec<StripeSelector> = stripe_rows
             .iter()
-            .map(|row| StripeSelector::Group(row.group))
+            .map(|row| StripeSelector::PlacementGroup(row.group))
             .collect();
         let query = IndexQuery::StripesMatching {
             selectors,
@@ -224,7 +226,7 @@ async fn create_bucket_returns_only_after_all_groups_have_the_new_config() {
     let name = BucketName::new("fenced").unwrap();
     let create_command = ClusterCommand::CreateBucket {
         name,
-        owner: "root".to_owned(),
+        owner_access_key: "root".to_owned(),
         created_ms: 1,
     };
     let Ok(ClusterSuccess::Bucket(bucket)) = metadata
@@ -284,17 +286,17 @@ async fn create_bucket_returns_only_after_all_groups_have_the_new_config() {
 async fn wrong_key_and_wrong_cluster_are_rejected() {
     let cluster = Cluster::start().await;
     cluster.connect().await;
-    let valid_config = cluster.client_config();
-    let wrong_key_config = MetadataClientOptions {
+    let valid_options = cluster.client_options();
+    let wrong_key_options = MetadataClientOptions {
         cluster_key: ClusterKey::from_bytes([8; 32]),
-        ..valid_config.clone()
+        ..valid_options.clone()
     };
-    let wrong_cluster_config = MetadataClientOptions {
+    let wrong_cluster_options = MetadataClientOptions {
         cluster: ClusterId([9; 16]),
-        ..valid_config.clone()
+        ..valid_options.clone()
     };
-    for wrong_config in [wrong_key_config, wrong_cluster_config] {
-        let error = Metadata::connect(wrong_config).await.err();
+    for wrong_options in [wrong_key_options, wrong_cluster_options] {
+        let error = Metadata::connect(wrong_options).await.err();
         assert!(
             matches!(error, Some(MetadataError::ClusterMismatch(_))),
             "{error:?}"
@@ -303,7 +305,7 @@ async fn wrong_key_and_wrong_cluster_are_rejected() {
     assert!(
         Metadata::connect(MetadataClientOptions {
             cluster_key: cluster_key(),
-            ..valid_config
+            ..valid_options
         })
         .await
         .is_ok()
@@ -343,7 +345,7 @@ async fn node_is_marked_down_when_silent_and_up_when_heartbeats_resume() {
     };
     // The client learns the node's state from the cluster map updates that it receives in the
     // background.
-    let wait_for_state = async |expected_state: NodeState, should_send_heartbeats: bool| {
+    let reaches_state_in_time = async |expected_state: NodeState, should_send_heartbeats: bool| {
         let deadline = Instant::now() + TIMEOUT;
         while Instant::now() < deadline {
             if should_send_heartbeats {
@@ -361,17 +363,17 @@ async fn node_is_marked_down_when_silent_and_up_when_heartbeats_resume() {
         }
         false
     };
-    assert!(wait_for_state(NodeState::Up, true).await);
+    assert!(reaches_state_in_time(NodeState::Up, true).await);
     assert!(
-        wait_for_state(NodeState::Down, false).await,
+        reaches_state_in_time(NodeState::Down, false).await,
         "a silent node was not marked down"
     );
     assert!(
-        wait_for_state(NodeState::Up, true).await,
+        reaches_state_in_time(NodeState::Up, true).await,
         "a node with heartbeats was not marked up"
     );
     // A node that registers again is marked up immediately, regardless of its last heartbeat.
-    assert!(wait_for_state(NodeState::Down, false).await);
+    assert!(reaches_state_in_time(NodeState::Down, false).await);
     loop {
         let start_time = Instant::now();
         let register_reply = metadata
@@ -456,7 +458,7 @@ async fn cluster_time_follows_majority_clock_once_object_lock_is_used() {
     };
     let create_command = ClusterCommand::CreateBucketWithSettings {
         name,
-        owner: ROOT_ACCESS_KEY.to_owned(),
+        owner_access_key: ROOT_ACCESS_KEY.to_owned(),
         created_ms: 1,
         settings,
     };
@@ -526,10 +528,11 @@ async fn node_opening_its_disks_is_down_despite_heartbeats() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn readmitted_node_is_not_marked_out_before_the_full_timeout() {
-    let (mut cluster, out_timeout) = (Cluster::new_unstarted(2_000).await, Duration::from_secs(4));
+    let (mut cluster, node_out_after) =
+        (Cluster::new_unstarted(2_000).await, Duration::from_secs(4));
     let start_futures = futures::future::join_all((1..=3).map(async |id| {
         let mut config = cluster.server_config(id);
-        (config.may_bootstrap, config.node_out_after) = (id == 1, Some(out_timeout));
+        (config.may_bootstrap, config.node_out_after) = (id == 1, Some(node_out_after));
         (
             id,
             tenfour_metadata::MetadataServer::start(config)
@@ -574,7 +577,7 @@ async fn readmitted_node_is_not_marked_out_before_the_full_timeout() {
         .unwrap();
     wait_until_out().await;
     assert!(
-        readmitted_at.elapsed() > out_timeout,
+        readmitted_at.elapsed() > node_out_after,
         "the readmitted node was marked out again after only {:?}",
         readmitted_at.elapsed()
     );
@@ -633,7 +636,7 @@ async fn large_backlog_of_overwritten_data_is_freed_after_read_ends() {
     let cluster = Cluster::start().await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
     let group = writer.group_of("key");
-    let query_unfreed_data = async || {
+    let query_pending_release = async || {
         writer
             .metadata
             .query(group, IndexQuery::PendingRelease)
@@ -650,7 +653,7 @@ async fn large_backlog_of_overwritten_data_is_freed_after_read_ends() {
         .for_each_concurrent(256, |_| writer.put_object("key", 1))
         .await;
     assert!(matches!(
-        query_unfreed_data().await,
+        query_pending_release().await,
         IndexResponse::PendingRelease(Some(_))
     ));
     drop(read_guard);
@@ -658,11 +661,11 @@ async fn large_backlog_of_overwritten_data_is_freed_after_read_ends() {
     // publication, the group frees only some of the overwritten data, depending on its load. Repeat
     // until none is left.
     let deadline = Instant::now() + TIMEOUT;
-    while query_unfreed_data().await != IndexResponse::PendingRelease(None) {
+    while query_pending_release().await != IndexResponse::PendingRelease(None) {
         assert!(
             Instant::now() < deadline,
             "{:?}",
-            query_unfreed_data().await
+            query_pending_release().await
         );
         writer.lease.publish_watermarks().await.unwrap();
     }
@@ -777,13 +780,13 @@ async fn lease_holder_sends_keepalives_and_learns_of_expiry() {
 async fn client_connections_use_tcp_keepalive() {
     let cluster = Cluster::start().await;
     let _metadata = cluster.connect().await;
-    let SocketAddr::V4(address) = cluster.addresses[&1] else {
+    let SocketAddr::V4(replica_address) = cluster.addresses[&1] else {
         panic!()
     };
     let hex_address = format!(
         "{:08X}:{:04X}",
-        u32::from_ne_bytes(address.ip().octets()),
-        address.port()
+        u32::from_ne_bytes(replica_address.ip().octets()),
+        replica_address.port()
     );
     let deadline = Instant::now() + TIMEOUT;
     loop {

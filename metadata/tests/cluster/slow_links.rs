@@ -29,10 +29,9 @@ async fn put_with_filler_header(writer: &ObjectWriter, key: String) {
     command_ticket.mark_decided();
 }
 
-async fn wait_for_tolerated_failures(writer: &ObjectWriter, expected_failure_count: usize) {
+async fn wait_for_tolerated_failures(writer: &ObjectWriter, expected_tolerance: usize) {
     let deadline = Instant::now() + TIMEOUT;
-    while fetch_status(&writer.metadata).await.tolerated_failures() != Some(expected_failure_count)
-    {
+    while fetch_status(&writer.metadata).await.tolerated_failures() != Some(expected_tolerance) {
         assert!(
             Instant::now() < deadline,
             "{:?}",

@@ -94,7 +94,7 @@ impl WriteLoad {
                             format!("{writer_number}/{write_number:06}"),
                             write_number as u8,
                         );
-                        write_with_retries(&writer, &key, etag_byte).await;
+                        put_object_with_retries(&writer, &key, etag_byte).await;
                         assert_eq!(writer.read_etag_byte(&key).await, Some(etag_byte), "{key}");
                         write_count.store(write_number + 1, Ordering::Relaxed);
                     }
@@ -127,7 +127,7 @@ impl WriteLoad {
 
 /// Writes an object the way a gateway does. If the command is rejected, refreshes the configuration
 /// and retries with a new command id.
-async fn write_with_retries(writer: &ObjectWriter, key: &str, etag_byte: u8) {
+async fn put_object_with_retries(writer: &ObjectWriter, key: &str, etag_byte: u8) {
     let start_time = Instant::now();
     loop {
         let command_ticket = writer.lease.allocate_command();
@@ -275,13 +275,13 @@ async fn split_is_exclusive_cancellable_and_waits_for_stopped_replica() {
     cluster.stop_replica(3).await;
     let metadata = &writer.metadata;
     start_split(metadata, MetaGroupId(2)).await;
-    let reply = metadata
+    let second_split_reply = metadata
         .cluster_command(ClusterCommand::SplitGroup {
             group: MetaGroupId(1),
         })
         .await
         .unwrap();
-    assert!(reply.is_err(), "{reply:?}");
+    assert!(second_split_reply.is_err(), "{second_split_reply:?}");
     let start_time = Instant::now();
     while fetch_split_status(metadata)
         .await
@@ -310,11 +310,11 @@ async fn split_is_exclusive_cancellable_and_waits_for_stopped_replica() {
         .unwrap()
         .unwrap();
     assert_eq!(fetch_split_status(metadata).await.current_split, None);
-    let reply = metadata
+    let second_cancel_reply = metadata
         .cluster_command(ClusterCommand::CancelSplit)
         .await
         .unwrap();
-    assert!(reply.is_err(), "{reply:?}");
+    assert!(second_cancel_reply.is_err(), "{second_cancel_reply:?}");
 
     // The next split reuses the cancelled split's child group id. Replicas 1 and 2 still have
     // tables under that id. They must not use those tables, because the cancelled split copied them

@@ -49,11 +49,12 @@ impl GcWorker {
     pub(super) async fn classify_copies(
         &self,
         disk_id: DiskId,
-        copies: &[StoredCopy],
+        sorted_copies: &[StoredCopy],
         map_source: MapSource,
     ) -> Result<CopyClassification, GcError> {
         let mut classification = CopyClassification::default();
-        let mut stripe_ids: Vec<StripeId> = copies.iter().map(|copy| copy.key.stripe).collect();
+        let mut stripe_ids: Vec<StripeId> =
+            sorted_copies.iter().map(|copy| copy.key.stripe).collect();
         stripe_ids.dedup();
         let mut stripe_states = BTreeMap::new();
         for group_stripe_ids in
@@ -96,7 +97,10 @@ impl GcWorker {
         };
         // Skip the shards of metadata backups. They have no stripe rows, and `BackupRetention`
         // deletes them.
-        for copy in copies.iter().filter(|copy| !copy.key.stripe.is_backup()) {
+        for copy in sorted_copies
+            .iter()
+            .filter(|copy| !copy.key.stripe.is_backup())
+        {
             let stripe_state = stripe_states
                 .get(&copy.key.stripe)
                 .unwrap_or(&StripeState::Unknown);
@@ -132,20 +136,23 @@ fn is_copy_needed(
         StripeState::Garbage => false,
         StripeState::Undecided | StripeState::Unknown => true,
         StripeState::Referenced {
-            placement_group: group,
+            placement_group: placement_group_id,
             overrides,
         } => {
             let is_override_disk = overrides
                 .iter()
                 .any(|entry| (entry.index, entry.disk) == (shard_index, disk_id));
             is_override_disk
-                || map.placement_group(*group).is_none_or(|placement_group| {
-                    let slot = placement_group.slot(shard_index);
-                    let has_override = || overrides.iter().any(|entry| entry.index == shard_index);
-                    (slot.disk == disk_id
-                        && !(is_planted(Bug::VerifiedCopyNotPinned) && has_override()))
-                        || slot.sources.contains(&disk_id)
-                })
+                || map
+                    .placement_group(*placement_group_id)
+                    .is_none_or(|placement_group| {
+                        let slot = placement_group.slot(shard_index);
+                        let has_override =
+                            || overrides.iter().any(|entry| entry.index == shard_index);
+                        (slot.disk == disk_id
+                            && !(is_planted(Bug::VerifiedCopyNotPinned) && has_override()))
+                            || slot.sources.contains(&disk_id)
+                    })
         }
     }
 }

@@ -40,8 +40,11 @@ impl DiskSlots {
     }
 
     fn distinct_placement_groups(&self) -> Vec<PlacementGroupId> {
-        let mut placement_group_ids: Vec<PlacementGroupId> =
-            self.0.iter().map(|(group_id, _)| *group_id).collect();
+        let mut placement_group_ids: Vec<PlacementGroupId> = self
+            .0
+            .iter()
+            .map(|(placement_group_id, _)| *placement_group_id)
+            .collect();
         placement_group_ids.dedup();
         placement_group_ids
     }

@@ -93,8 +93,9 @@ impl GarbageCollector {
 
     pub fn progress(&self) -> GcProgress {
         let disks = self.open_disks.borrow().clone();
-        let sum_over_disks =
-            |metric: fn(&DiskStore<Buffer>) -> u64| disks.values().map(|store| metric(store)).sum();
+        let sum_over_disks = |read_metric: fn(&DiskStore<Buffer>) -> u64| {
+            disks.values().map(|store| read_metric(store)).sum()
+        };
         GcProgress {
             bytes_dead: sum_over_disks(DiskStore::dead_bytes),
             bytes_moved: sum_over_disks(DiskStore::compaction_moved_bytes),

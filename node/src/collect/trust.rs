@@ -105,7 +105,7 @@ impl GcWorker {
         match self
             .metadata
             .cluster_command(ClusterCommand::SetStateMark {
-                expected_mark: None,
+                expected_mark_id: None,
                 state_mark,
             })
             .await?

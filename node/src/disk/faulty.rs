@@ -278,17 +278,17 @@ impl Disk for FaultyDisk {
         self.state.lock().find_inode(name).map(FaultyFile)
     }
     fn truncate(&self, file: &FaultyFile, length_bytes: u64) -> io::Result<()> {
-        let (mut state, length) = (self.state.lock(), length_bytes as usize);
+        let (mut state, new_len) = (self.state.lock(), length_bytes as usize);
         let contents = state
             .files_by_inode
             .get_mut(&file.0)
             .ok_or_else(eio_error)?;
         // Truncate `durable_bytes` too: a file system may persist the new length without a flush.
-        contents.visible_bytes.truncate(length);
-        contents.durable_bytes.truncate(length);
+        contents.visible_bytes.truncate(new_len);
+        contents.durable_bytes.truncate(new_len);
         contents
             .dirty_block_offsets
-            .retain(|offset| *offset < length);
+            .retain(|offset| *offset < new_len);
         Ok(())
     }
     fn length(&self, file: &FaultyFile) -> io::Result<u64> {
@@ -325,7 +325,7 @@ impl Disk for FaultyDisk {
     }
     fn identity(&self, name: &str) -> io::Result<FileIdentity> {
         Ok(FileIdentity {
-            device: 1,
+            device_id: 1,
             inode: self.state.lock().find_inode(name)?,
             link_count: 1,
         })
@@ -425,11 +425,11 @@ impl IoEngine for FaultyDisk {
         for read in reads {
             let contents = state.files_by_inode.get(&read.file.0);
             let start = read.offset as usize;
-            let range = read.offset..read.offset + read.buffer.len() as u64;
+            let byte_range = read.offset..read.offset + read.buffer.len() as u64;
             let mut is_unreadable = state
                 .faults
                 .unreadable_offset
-                .is_some_and(|offset| range.contains(&offset));
+                .is_some_and(|offset| byte_range.contains(&offset));
             let (segment_number_limit, remaining_failures) = &mut state.faults.fail_segment_reads;
             let is_failing_segment = |(name, inode): (&String, &u64)| {
                 let segment_number = name

@@ -104,7 +104,7 @@ pub struct Read<'a, File> {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FileIdentity {
     /// The id of the device that holds the file system (`st_dev`).
-    pub device: u64,
+    pub device_id: u64,
     pub inode: u64,
     /// Number of hard links.
     pub link_count: u64,

@@ -14,7 +14,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 /// Maximum number of parts per vectored write (`IOV_MAX` is 1024).
-const PARTS_PER_CALL_MAX: usize = 512;
+const PARTS_PER_PWRITEV_MAX: usize = 512;
 const SHARD_INDEX_DIR: &str = "index";
 const DIRECT_IO_PROBE_FILE: &str = ".probe";
 
@@ -89,13 +89,13 @@ impl Disk for RealDisk {
         file.0.try_lock().map_err(io::Error::from)
     }
     fn list(&self) -> io::Result<Vec<String>> {
-        let entry_name = |entry: io::Result<std::fs::DirEntry>| {
+        let entry_file_name = |entry: io::Result<std::fs::DirEntry>| {
             Ok(entry?.file_name().to_string_lossy().into_owned())
         };
         self.dir
             .read_dir()
             .map_err(|error| add_path_to_permission_error(&self.dir, error))?
-            .map(entry_name)
+            .map(entry_file_name)
             .collect()
     }
     fn remove(&self, name: &str) -> io::Result<()> {
@@ -112,7 +112,7 @@ impl Disk for RealDisk {
         let metadata =
             std::fs::metadata(&path).map_err(|error| add_path_to_permission_error(&path, error))?;
         Ok(FileIdentity {
-            device: metadata.dev(),
+            device_id: metadata.dev(),
             inode: metadata.ino(),
             link_count: metadata.nlink(),
         })
@@ -208,7 +208,7 @@ fn write_all_at(file: &File, mut offset: u64, mut parts: &[&[u8]]) -> io::Result
             parts
                 .iter()
                 .skip(1)
-                .take(PARTS_PER_CALL_MAX - 1)
+                .take(PARTS_PER_PWRITEV_MAX - 1)
                 .map(|part| IoSlice::new(part)),
         );
         let mut written_bytes = match rustix::io::pwritev(file, &slices, offset) {

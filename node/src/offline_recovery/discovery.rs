@@ -4,7 +4,7 @@
 //! Each node stores a *topology*, which lists the addresses of all nodes and metadata replicas. The
 //! nodes from which the search starts are called *seeds*.
 
-use super::nodes::{NodeAddress, open_domain_for};
+use super::nodes::{NodeAddress, open_domain_for_nodes};
 use crate::peer::{Peer, RESPONSE_TIMEOUT};
 use crate::store::TOPOLOGY_BYTES_MAX;
 use futures::future::join_all;
@@ -42,7 +42,7 @@ pub async fn discover_cluster(
         .iter()
         .any(|address| !address.endpoints.is_empty())
     {
-        let domain = open_domain_for(cluster_key, &pending_addresses)?;
+        let domain = open_domain_for_nodes(cluster_key, &pending_addresses)?;
         let responses = join_all(
             pending_addresses
                 .iter()
@@ -56,7 +56,7 @@ pub async fn discover_cluster(
                 .take()
                 .into_iter()
                 .chain(topology)
-                .max_by_key(|candidate| candidate.first_seen_ms);
+                .max_by_key(|topology| topology.first_seen_ms);
         }
         discovered_cluster.nodes.append(&mut pending_addresses);
         let was_tried = |address: &NodeAddress| {
@@ -175,11 +175,11 @@ mod tests {
     async fn stale_seed_leads_to_the_newest_topology() {
         let dirs = [(); 3].map(|()| tempfile::tempdir().unwrap());
         let mut nodes = Vec::new();
-        for (id, dir) in (1..).zip(&dirs) {
-            nodes.push(start_node(id, dir.path()).await);
+        for (node_id, dir) in (1..).zip(&dirs) {
+            nodes.push(start_node(node_id, dir.path()).await);
         }
-        let make_topology = |topology_time_ms, node_count: usize, replica_count: u64| Topology {
-            first_seen_ms: topology_time_ms,
+        let make_topology = |first_seen_ms, node_count: usize, replica_count: u64| Topology {
+            first_seen_ms,
             nodes: (1..)
                 .map(NodeId)
                 .zip(
@@ -190,7 +190,12 @@ mod tests {
                 .take(node_count)
                 .collect(),
             replicas: (1..=replica_count)
-                .map(|id| (id, format!("meta-{id}.example:9101").parse().unwrap()))
+                .map(|replica_id| {
+                    (
+                        replica_id,
+                        format!("meta-{replica_id}.example:9101").parse().unwrap(),
+                    )
+                })
                 .collect(),
         };
         let (stale_topology, newest_topology) =

@@ -70,8 +70,8 @@ impl RecoveryDisks {
         cluster_key: ClusterKey,
         addresses: &[NodeAddress],
     ) -> Result<(Self, Vec<(String, String)>), OpenError> {
-        let domain = open_domain_for(&cluster_key, addresses)?;
-        let listings = join_all(
+        let domain = open_domain_for_nodes(&cluster_key, addresses)?;
+        let listing_results = join_all(
             addresses
                 .iter()
                 .map(|address| list_disks(&domain, cluster, address)),
@@ -79,8 +79,8 @@ impl RecoveryDisks {
         .await;
         let (mut sources, mut failures) = (Vec::<Box<dyn RecoverySource>>::new(), Vec::new());
         let mut seen_disk_ids = BTreeSet::new();
-        for (address, listing) in addresses.iter().zip(listings) {
-            match listing {
+        for (address, listing_result) in addresses.iter().zip(listing_results) {
+            match listing_result {
                 Ok((readable_disks, disk_error_messages)) => {
                     // Skip disks that were already added: two addresses may lead to the same node.
                     let new_disks = readable_disks
@@ -109,7 +109,7 @@ impl RecoveryDisks {
 
 /// Opens a `Domain` (the transport layer's context) that supports all transports used by these
 /// nodes' endpoints: TCP, RDMA verbs or shared memory.
-pub(super) fn open_domain_for(
+pub(super) fn open_domain_for_nodes(
     cluster_key: &ClusterKey,
     addresses: &[NodeAddress],
 ) -> Result<Domain, OpenError> {
@@ -194,7 +194,7 @@ async fn list_disks(
             }
         });
         let statuses = status_future.await?.into_iter();
-        let disk_probes = statuses.map(|DiskStatus { disk, .. }| {
+        let disk_probe_futures = statuses.map(|DiskStatus { disk, .. }| {
             let remote_disk = RemoteDisk {
                 node: Arc::clone(&node),
                 id: disk,
@@ -209,7 +209,7 @@ async fn list_disks(
                 }
             }
         });
-        let (readable_disks, failures): (Vec<_>, Vec<_>) = join_all(disk_probes)
+        let (readable_disks, failures): (Vec<_>, Vec<_>) = join_all(disk_probe_futures)
             .await
             .into_iter()
             .partition(Result::is_ok);
@@ -236,13 +236,13 @@ struct RemoteNode {
 impl RemoteNode {
     async fn get_or_reconnect_peer(&self) -> Result<Arc<Peer>, FetchError> {
         let mut cached_peer = self.peer.lock().await;
-        if let Some(cached_peer) = cached_peer.as_ref().filter(|peer| peer.is_alive()) {
-            return Ok(Arc::clone(cached_peer));
+        if let Some(live_peer) = cached_peer.as_ref().filter(|peer| peer.is_alive()) {
+            return Ok(Arc::clone(live_peer));
         }
         let result = Peer::connect(&self.domain, &self.endpoint, &self.hello).await;
         let new_peer = result
             .ok()
-            .filter(|candidate| candidate.node_id() == self.id)
+            .filter(|peer| peer.node_id() == self.id)
             .map(Arc::new);
         cached_peer.clone_from(&new_peer);
         new_peer.ok_or(FetchError::ConnectionLost)
@@ -255,12 +255,12 @@ impl RemoteNode {
     ) -> Result<T, FetchError> {
         let mut attempt_count = 1;
         loop {
-            let response = match self.get_or_reconnect_peer().await {
+            let result = match self.get_or_reconnect_peer().await {
                 Ok(peer) => send_request(&peer).await,
                 Err(error) => Err(error),
             };
             let is_transient = matches!(
-                response,
+                result,
                 Err(FetchError::ConnectionLost
                     | FetchError::MemoryTimeout
                     | FetchError::Rejected(ShardError::Overloaded))
@@ -269,7 +269,7 @@ impl RemoteNode {
                 || attempt_count == ATTEMPTS_MAX
                 || self.is_unreachable.load(Ordering::Relaxed)
             {
-                if matches!(response, Err(FetchError::ConnectionLost))
+                if matches!(result, Err(FetchError::ConnectionLost))
                     && !self.is_unreachable.swap(true, Ordering::Relaxed)
                 {
                     tracing::error!(
@@ -278,7 +278,7 @@ impl RemoteNode {
                          it; skipping its disks"
                     );
                 }
-                return response;
+                return result;
             }
             attempt_count += 1;
             sleep(RETRY_INTERVAL.scaled()).await;
@@ -297,14 +297,14 @@ impl RemoteDisk {
         cursor: Option<ShardKey>,
         limit: usize,
     ) -> Result<CopyPage, FetchError> {
-        let (disk, after) = (self.id, cursor.as_ref().map(CopyKey::from));
+        let (disk, after_key) = (self.id, cursor.as_ref().map(CopyKey::from));
         let limit = limit.min(usize::from(COPIES_PER_PAGE_MAX)) as u16;
         let response_future = self.node.with_retries(async |peer| {
             match peer
                 .request(RESPONSE_TIMEOUT, |request_id| ToNode::ListCopies {
                     request_id,
                     disk,
-                    after,
+                    after: after_key,
                     limit,
                 })
                 .await?
@@ -313,7 +313,7 @@ impl RemoteDisk {
                 _ => Err(FetchError::WrongShard),
             }
         });
-        let listing = response_future.await?;
+        let page = response_future.await?;
         let to_stored_copy = |(copy_key, payload_bytes)| StoredCopy {
             key: ShardKey::from(copy_key),
             payload_bytes,
@@ -321,8 +321,8 @@ impl RemoteDisk {
             sequence: 0,
         };
         Ok(CopyPage {
-            copies: listing.entries.into_iter().map(to_stored_copy).collect(),
-            next_cursor: listing.next.map(ShardKey::from),
+            copies: page.entries.into_iter().map(to_stored_copy).collect(),
+            next_cursor: page.next.map(ShardKey::from),
         })
     }
 
@@ -398,7 +398,7 @@ impl RecoverySource for RemoteDisk {
             // Treat the disk of an unreachable node as empty. `with_retries` has already logged the
             // failure.
             Err(FetchError::ConnectionLost) => Ok(CopyPage::default()),
-            page => page.map_err(RecoverySourceError::Remote),
+            page_result => page_result.map_err(RecoverySourceError::Remote),
         }
     }
     fn read_shard(&self, copy: &StoredCopy) -> Result<Vec<u8>, RecoverySourceError> {

@@ -56,7 +56,7 @@ impl<'a> RepairAssignment<'a> {
     /// slots from `moving_slots`.
     pub(super) fn without_postponed(mut self, postponed_shards: &'a FailedShards) -> Self {
         self.moving_slots
-            .retain(|slot, _| !postponed_shards.slots.contains(slot));
+            .retain(|slot_key, _| !postponed_shards.slots.contains(slot_key));
         self.postponed_shards = Some(postponed_shards);
         self
     }
@@ -77,7 +77,7 @@ impl<'a> RepairAssignment<'a> {
         let is_source_lost = |source_disk_id: &DiskId| {
             let source_node = new_map
                 .node_of(*source_disk_id)
-                .and_then(|node| new_map.nodes.get(&node));
+                .and_then(|node_id| new_map.nodes.get(&node_id));
             new_map.is_lost(*source_disk_id)
                 || source_node.is_none_or(|node| node.state == NodeState::Out)
         };
@@ -102,7 +102,7 @@ impl<'a> RepairAssignment<'a> {
         new_assignment
             .moving_slots
             .keys()
-            .any(|slot| !is_already_known(slot) && has_lost_source(slot))
+            .any(|slot_key| !is_already_known(slot_key) && has_lost_source(slot_key))
     }
 
     /// Returns the selectors (row filters) for a scan of the stripe table. They match every row for
@@ -122,7 +122,7 @@ impl<'a> RepairAssignment<'a> {
             ShardIndex,
             &Slot,
         )| match is_moving((placement_group_id, index)) {
-            true => StripeSelector::Group(placement_group_id),
+            true => StripeSelector::PlacementGroup(placement_group_id),
             false => StripeSelector::OverridesOfSlot(placement_group_id, index),
         };
         slots
@@ -133,7 +133,7 @@ impl<'a> RepairAssignment<'a> {
 
     /// Starts a scan of the stripe table. The scan returns every row for which
     /// [`RepairAssignment::shards_to_repair`] is non-empty, and may return other rows too.
-    pub(super) fn scan_rows(&self, metadata: &Metadata) -> StripeRowScan {
+    pub(super) fn start_row_scan(&self, metadata: &Metadata) -> StripeRowScan {
         let fallback = if self.moving_slots.is_empty() {
             ScanFallback::WithOverrides
         } else {
@@ -221,9 +221,9 @@ mod tests {
         };
         let overrides = overrides
             .iter()
-            .map(|(index, disk)| PlacementOverride {
+            .map(|(index, disk_id)| PlacementOverride {
                 index: ShardIndex::new(*index).unwrap(),
-                disk: DiskId(*disk),
+                disk: DiskId(*disk_id),
             })
             .collect();
         let digests = [Digest([0; 16]); 14];
@@ -296,12 +296,13 @@ mod tests {
             "the shards should stay, since moving them to their slots' disk would put the stripe on fewer nodes"
         );
         let shard_5 = ShardIndex::new(5).unwrap();
-        let override_selector =
-            |group, index| StripeSelector::OverridesOfSlot(PlacementGroupId(group), index);
+        let override_selector = |placement_group_id, index| {
+            StripeSelector::OverridesOfSlot(PlacementGroupId(placement_group_id), index)
+        };
         assert_eq!(
             assignment.scan_selectors(),
             [
-                StripeSelector::Group(PlacementGroupId(0)),
+                StripeSelector::PlacementGroup(PlacementGroupId(0)),
                 override_selector(0, shard_5),
                 override_selector(1, shard_3),
                 override_selector(1, shard_5)
@@ -327,8 +328,9 @@ mod tests {
             assignment.moving_slots().is_empty(),
             "a postponed slot must not be reported as complete"
         );
-        let override_selector =
-            |group| StripeSelector::OverridesOfSlot(PlacementGroupId(group), shard_3);
+        let override_selector = |placement_group_id| {
+            StripeSelector::OverridesOfSlot(PlacementGroupId(placement_group_id), shard_3)
+        };
         assert_eq!(
             assignment.scan_selectors(),
             [override_selector(0), override_selector(1)],
@@ -377,7 +379,9 @@ mod tests {
             assignment.urgency_rank(&less_redundant_stripe)
                 < assignment.urgency_rank(&stripe_without_overrides)
         );
-        (0..5).for_each(|node| map.nodes.get_mut(&NodeId(node)).unwrap().state = NodeState::Down);
+        (0..5).for_each(|node_id| {
+            map.nodes.get_mut(&NodeId(node_id)).unwrap().state = NodeState::Down;
+        });
         assert_eq!(
             RepairAssignment::new(&map, std::iter::empty()).urgency_rank(&stripe_without_overrides),
             0

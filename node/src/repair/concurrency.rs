@@ -119,14 +119,14 @@ impl ConcurrencyLimit {
             self.window_started_at = now;
         }
         let latency_class = (method, repaired_bytes.next_power_of_two().ilog2());
-        let window_minimum = self.min_latencies.entry(latency_class).or_insert(latency);
-        *window_minimum = latency.min(*window_minimum);
-        let previous_minimum = self
+        let window_min_latency = self.min_latencies.entry(latency_class).or_insert(latency);
+        *window_min_latency = latency.min(*window_min_latency);
+        let previous_min_latency = self
             .previous_min_latencies
             .get(&latency_class)
             .copied()
             .unwrap_or(Duration::MAX);
-        let baseline_latency = previous_minimum.min(*window_minimum);
+        let baseline_latency = previous_min_latency.min(*window_min_latency);
         self.repair_and_slow_counts.0 += 1;
         self.repair_and_slow_counts.1 +=
             usize::from(latency > baseline_latency * SLOW_FACTOR + SLOW_MARGIN);
@@ -223,9 +223,9 @@ mod tests {
             );
         }
         assert_eq!(concurrency.limit_for_rank(5), MAX_STRIPES_FLOOR);
-        let mut fixed_limit = ConcurrencyLimit::new(1, true);
-        record_samples(&mut fixed_limit, 1, 1);
-        record_samples(&mut fixed_limit, 9, 900);
-        assert_eq!(fixed_limit.limit_for_rank(5), MAX_STRIPES_FLOOR);
+        let mut fixed_concurrency = ConcurrencyLimit::new(1, true);
+        record_samples(&mut fixed_concurrency, 1, 1);
+        record_samples(&mut fixed_concurrency, 9, 900);
+        assert_eq!(fixed_concurrency.limit_for_rank(5), MAX_STRIPES_FLOOR);
     }
 }

@@ -87,12 +87,14 @@ impl ReconstructionHelper {
             feature_level: self.metadata.level(),
         };
         let reconstruction_future = timeout(time_limit, async {
-            let candidates = sources
+            let candidate_inputs = sources
                 .rank_candidate_inputs(&row, &[shard_index], None)
                 .await?;
             let mut output_buffer = output_buffer;
             for verify_mode in [VerifyMode::ResultOnly, VerifyMode::EachShard] {
-                let input_shards = sources.fetch_inputs(&row, &candidates, verify_mode).await?;
+                let input_shards = sources
+                    .fetch_inputs(&row, &candidate_inputs, verify_mode)
+                    .await?;
                 let (codec, row) = (Arc::clone(&self.resources.codec), row.clone());
                 let reconstruct_blocking = move || {
                     self::reconstruct_and_verify(
@@ -178,7 +180,7 @@ pub(super) struct HelperLoadGuard<'a> {
 }
 
 impl HelperLoads {
-    /// Picks the least busy helper, and removes it from `candidate_nodes`. The returned guard adds
+    /// Picks the least busy helper, and removes it from `candidate_node_ids`. The returned guard adds
     /// one shard to that helper's load until dropped.
     ///
     /// Helpers that recently rejected a request are picked last. Among equally busy helpers, one
@@ -188,15 +190,15 @@ impl HelperLoads {
     /// ten shards, and connections to all other nodes.
     pub(super) fn take_least_busy(
         &self,
-        candidate_nodes: &mut Vec<NodeId>,
+        candidate_node_ids: &mut Vec<NodeId>,
         now: Instant,
     ) -> Option<HelperLoadGuard<'_>> {
         let mut loads = self.0.lock();
-        let preference_key = |node: &NodeId| {
+        let preference_key = |node_id: &NodeId| {
             let Some(HelperLoad {
-                shards_in_progress: shards,
+                shards_in_progress: shard_count,
                 rejected_at,
-            }) = loads.get(node)
+            }) = loads.get(node_id)
             else {
                 return (false, 0, true);
             };
@@ -204,15 +206,15 @@ impl HelperLoads {
                 rejected_at.is_some_and(|last_rejected_at| {
                     now.duration_since(last_rejected_at) < REJECTION_BACKOFF
                 }),
-                *shards,
+                *shard_count,
                 false,
             )
         };
-        let (position, _) = candidate_nodes
+        let (position, _) = candidate_node_ids
             .iter()
             .enumerate()
-            .min_by_key(|(_, node)| preference_key(node))?;
-        let node_id = candidate_nodes.remove(position);
+            .min_by_key(|(_, node_id)| preference_key(node_id))?;
+        let node_id = candidate_node_ids.remove(position);
         loads.entry(node_id).or_default().shards_in_progress += 1;
         Some(HelperLoadGuard {
             loads: self,
@@ -257,14 +259,14 @@ pub(super) fn helper_candidates(
     let other_indices = row.shards().filter(|index| *index != lost_shard_index);
     let holder_disks = other_indices.filter_map(|index| map.shard_locations(row, index).next());
     let remote_holder_disks =
-        holder_disks.filter(|holder| map.is_usable(*holder) && !is_local(holder));
+        holder_disks.filter(|disk_id| map.is_usable(*disk_id) && !is_local(disk_id));
     let mut node_ids: Vec<NodeId> = remote_holder_disks
-        .filter_map(|holder| map.node_of(holder))
+        .filter_map(|disk_id| map.node_of(disk_id))
         .collect();
     node_ids.sort_unstable();
     node_ids.dedup();
-    let rotation = row.id.counter as usize % node_ids.len().max(1);
-    node_ids.rotate_left(rotation);
+    let rotation_count = row.id.counter as usize % node_ids.len().max(1);
+    node_ids.rotate_left(rotation_count);
     node_ids
 }
 
@@ -358,11 +360,11 @@ mod tests {
     fn least_busy_helper_is_chosen_and_ties_go_to_used_helpers() {
         let (loads, started_at) = (HelperLoads::default(), Instant::now());
         let pick_at = |node_numbers: &[u32], now| {
-            let mut candidate_nodes: Vec<NodeId> =
+            let mut candidate_node_ids: Vec<NodeId> =
                 node_numbers.iter().copied().map(NodeId).collect();
-            let guard = loads.take_least_busy(&mut candidate_nodes, now).unwrap();
+            let guard = loads.take_least_busy(&mut candidate_node_ids, now).unwrap();
             assert!(
-                !candidate_nodes.contains(&guard.node_id),
+                !candidate_node_ids.contains(&guard.node_id),
                 "a helper is not tried twice"
             );
             guard

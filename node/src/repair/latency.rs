@@ -18,8 +18,8 @@ pub(super) struct DiskLatencies(Mutex<HashMap<DiskId, (Instant, Duration)>>);
 
 impl DiskLatencies {
     pub(super) fn record_latency(&self, disk_id: DiskId, latency: Duration, now: Instant) {
-        let mut latencies = self.0.lock();
-        let (sampled_at, mean_latency) = latencies.entry(disk_id).or_insert((now, latency));
+        let mut latency_by_disk = self.0.lock();
+        let (sampled_at, mean_latency) = latency_by_disk.entry(disk_id).or_insert((now, latency));
         let is_recent = now.duration_since(*sampled_at) < SAMPLE_TTL;
         *mean_latency = if is_recent {
             (*mean_latency * (EWMA_DIVISOR - 1) + latency) / EWMA_DIVISOR

@@ -76,7 +76,8 @@ use tokio::time::{Instant, sleep, timeout};
 const ROUND_INTERVAL: Duration = Duration::from_secs(5);
 /// Delay until the next run of `spread_shards`, which relocates shards whose home disks are full.
 /// The first value applies if the last run moved any shards, and the second if it moved none.
-const SPREAD_INTERVALS: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(300));
+const SPREAD_INTERVALS_BUSY_IDLE: (Duration, Duration) =
+    (Duration::from_secs(10), Duration::from_secs(300));
 /// Retry interval while the metadata groups are still committing a map change.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -170,9 +171,9 @@ impl RepairWorker {
                 .filter(|store| store.is_fully_functional())
                 .count();
             let map_epoch = self.metadata.map().epoch;
-            let outcome = RepairRound::new(&self).run().await;
+            let round_result = RepairRound::new(&self).run().await;
             self.counters.end_round();
-            match outcome {
+            match round_result {
                 Ok(RoundOutcome::Retry) => {
                     sleep(RETRY_INTERVAL.scaled()).await;
                     continue;
@@ -187,7 +188,7 @@ impl RepairWorker {
                 }
             }
             if Instant::now() >= next_spread_at {
-                let spread_shard_count = spread::spread_shards(&self).await.unwrap_or_else(|error| {
+                let moved_shard_count = spread::spread_shards(&self).await.unwrap_or_else(|error| {
                     tracing::warn!(
                         %error,
                         "failed to spread shards over separate nodes while their assigned disks are \
@@ -195,10 +196,10 @@ impl RepairWorker {
                     );
                     0
                 });
-                let spread_interval = if spread_shard_count > 0 {
-                    SPREAD_INTERVALS.0
+                let spread_interval = if moved_shard_count > 0 {
+                    SPREAD_INTERVALS_BUSY_IDLE.0
                 } else {
-                    SPREAD_INTERVALS.1
+                    SPREAD_INTERVALS_BUSY_IDLE.1
                 };
                 next_spread_at = Instant::now() + spread_interval.scaled();
             }

@@ -21,7 +21,7 @@ pub(super) struct PeerConnections {
     /// Each node's connection, with the time of the last connection attempt. A failed connection is
     /// retried within a round, because a round may take hours. Attempts are at least
     /// [`RECONNECT_DELAY`] apart.
-    connections: tokio::sync::Mutex<HashMap<NodeId, (Instant, PeerCell)>>,
+    connections_by_node: tokio::sync::Mutex<HashMap<NodeId, (Instant, PeerCell)>>,
 }
 
 type PeerCell = Arc<tokio::sync::OnceCell<Option<Peer>>>;
@@ -36,7 +36,7 @@ impl PeerConnections {
         Self {
             domain,
             hello,
-            connections: tokio::sync::Mutex::default(),
+            connections_by_node: tokio::sync::Mutex::default(),
         }
     }
 
@@ -47,8 +47,8 @@ impl PeerConnections {
         map: &ClusterMap,
     ) -> Option<PeerCell> {
         let (peer_cell, failed_peer_cell) = {
-            let mut connections = self.connections.lock().await;
-            let (last_attempt_at, peer_cell) = connections
+            let mut connections_by_node = self.connections_by_node.lock().await;
+            let (last_attempt_at, peer_cell) = connections_by_node
                 .entry(node_id)
                 .or_insert_with(|| (Instant::now(), PeerCell::default()));
             let has_failed = peer_cell
@@ -105,7 +105,7 @@ impl PeerConnections {
     }
 
     pub(super) async fn close_all(&self) {
-        for (_, (_, peer_cell)) in self.connections.lock().await.drain() {
+        for (_, (_, peer_cell)) in self.connections_by_node.lock().await.drain() {
             if let Some(Some(peer)) = peer_cell.get() {
                 peer.close().await;
             }

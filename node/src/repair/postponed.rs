@@ -22,7 +22,8 @@ use tenfour_types::{DiskId, Epoch, PlacementGroupId, Scaled, ShardIndex, StripeI
 use tokio::time::Instant;
 
 /// Initial and maximum backoff.
-const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(300));
+const BACKOFF_MIN_AND_MAX: (Duration, Duration) =
+    (Duration::from_secs(5), Duration::from_secs(300));
 /// Maximum number of failed shards that are remembered individually. Beyond this limit, a failed
 /// shard that is stored away from its assigned disk gets no backoff, and is retried in every round.
 const TRACKED_SHARDS_MAX: usize = 1 << 18;
@@ -79,12 +80,14 @@ impl PostponedShards {
         now: Instant,
     ) -> Arc<FailedShards> {
         let state = self.0.lock();
-        let is_unchanged = conditions.map_epoch == state.conditions.map_epoch
+        let are_conditions_unchanged = conditions.map_epoch == state.conditions.map_epoch
             && conditions
                 .writable_disks
                 .is_subset(&state.conditions.writable_disks);
         match state.retry_at {
-            Some(retry_at) if is_unchanged && now < retry_at => Arc::clone(&state.failed_shards),
+            Some(retry_at) if are_conditions_unchanged && now < retry_at => {
+                Arc::clone(&state.failed_shards)
+            }
             _ => Arc::default(),
         }
     }
@@ -109,7 +112,7 @@ impl PostponedShards {
         } else {
             Duration::ZERO
         };
-        let backoff = (2 * previous_backoff).clamp(BACKOFF_RANGE.0, BACKOFF_RANGE.1);
+        let backoff = (2 * previous_backoff).clamp(BACKOFF_MIN_AND_MAX.0, BACKOFF_MIN_AND_MAX.1);
         *state = BackoffState {
             failed_shards: Arc::new(failed_shards),
             conditions,

@@ -40,12 +40,14 @@ impl RepairCounters {
     /// Records that `shard_count` more shards are now on their home disks, which are the disks that
     /// the cluster map assigns to them.
     pub(super) fn record_shards_at_home(&self, shard_count: usize) {
-        let subtract =
+        let subtract_shard_count =
             |remaining_count: u64| Some(remaining_count.saturating_sub(shard_count as u64));
         // Cannot fail: the closure always returns `Some`.
-        let _ = self
-            .shards_remaining
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, subtract);
+        let _ = self.shards_remaining.fetch_update(
+            Ordering::Relaxed,
+            Ordering::Relaxed,
+            subtract_shard_count,
+        );
     }
 
     pub(super) fn record_rebuilt_shard(&self, bytes: usize) {

@@ -120,7 +120,7 @@ impl RepairJob {
             for shard_to_repair in missing_shards {
                 let started_at = Instant::now();
                 match context
-                    .copy_from_holder(&row, shard_to_repair, SourceDisks::Healthy)
+                    .copy_from_other_disk(&row, shard_to_repair, SourceDisks::Healthy)
                     .await
                 {
                     Some(record) => {
@@ -184,7 +184,7 @@ impl RepairJob {
                 Err(error) => {
                     for shard_to_repair in lost_shards {
                         match context
-                            .copy_from_holder(&row, shard_to_repair, SourceDisks::Poisoned)
+                            .copy_from_other_disk(&row, shard_to_repair, SourceDisks::Poisoned)
                             .await
                         {
                             Some(record) => {
@@ -261,7 +261,7 @@ impl RepairContext {
     /// Fetches a shard from another disk, and returns the record to store on the home disk. The
     /// source is the disk named in the shard's placement override, or one of the shard's previous
     /// home disks.
-    async fn copy_from_holder(
+    async fn copy_from_other_disk(
         &self,
         row: &StripeRow,
         shard_to_repair: ShardToRepair,
@@ -393,15 +393,15 @@ impl RepairContext {
             // If the attempt with unverified inputs failed, reread the same ten shards with
             // verification. If one of them is damaged, the node that holds it then notices the
             // damage too.
-            let candidates = match candidates_to_reread.take() {
-                Some(candidates) => candidates,
+            let candidate_indices = match candidates_to_reread.take() {
+                Some(candidate_indices) => candidate_indices,
                 None => {
                     self.sources
                         .rank_candidate_inputs(row, &lost_indices, first_parity_index)
                         .await?
                 }
             };
-            let input_indices: BTreeSet<ShardIndex> = candidates
+            let input_indices: BTreeSet<ShardIndex> = candidate_indices
                 .iter()
                 .take(row.shape().data_shard_count())
                 .copied()
@@ -411,9 +411,10 @@ impl RepairContext {
             }
             let input_shards = self
                 .sources
-                .fetch_inputs(row, &candidates, verify_mode)
+                .fetch_inputs(row, &candidate_indices, verify_mode)
                 .await?;
-            candidates_to_reread = (verify_mode == VerifyMode::ResultOnly).then_some(candidates);
+            candidates_to_reread =
+                (verify_mode == VerifyMode::ResultOnly).then_some(candidate_indices);
             let has_only_data_inputs = input_shards.iter().all(|input| input.index.is_data());
             let records = self
                 .reconstruct_records(row, lost_shards, input_shards)

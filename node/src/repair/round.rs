@@ -95,7 +95,7 @@ impl<'a> RepairRound<'a> {
         if shard_count == 0 {
             // A full scan found no stripe that may be missing a shard, so all slot moves are
             // complete.
-            self.complete_slots(&assignment, &HashSet::new(), map.epoch, &unwritable_disks)
+            self.complete_slot_moves(&assignment, &HashSet::new(), map.epoch, &unwritable_disks)
                 .await?;
             return Ok(self.record_outcome(map.epoch, FailedShards::default()));
         }
@@ -109,7 +109,10 @@ impl<'a> RepairRound<'a> {
             "repair started"
         );
         let mut scheduler = RoundScheduler::new(worker, &map)?;
-        let result = match scheduler.scan_all_ranks(&assignment, &urgency_ranks).await {
+        let result = match scheduler
+            .repair_in_urgency_order(&assignment, &urgency_ranks)
+            .await
+        {
             Ok(()) => {
                 scheduler
                     .repair_damaged_copies(std::mem::take(&mut damage_repair_jobs))
@@ -125,7 +128,7 @@ impl<'a> RepairRound<'a> {
             );
             return Ok(RoundOutcome::Retry);
         }
-        self.complete_slots(
+        self.complete_slot_moves(
             &assignment,
             &scheduler.failed_shards.slots,
             map.epoch,
@@ -177,7 +180,8 @@ impl<'a> RepairRound<'a> {
     /// damaged shard, the shard is not repaired. It is marked as unreferenced in its disk's store
     /// instead.
     async fn plan_damaged_copy_repairs(&self) -> Result<Vec<RepairJob>, RoundError> {
-        let mut damaged_copies: BTreeMap<StripeId, Vec<(DiskId, ShardKey)>> = BTreeMap::new();
+        let mut damaged_copies_by_stripe: BTreeMap<StripeId, Vec<(DiskId, ShardKey)>> =
+            BTreeMap::new();
         for disk_id in self.disks_in_service() {
             let keys = self
                 .worker
@@ -191,18 +195,18 @@ impl<'a> RepairRound<'a> {
                     .contains(key.stripe, key.index)
             });
             keys.for_each(|key| {
-                damaged_copies
+                damaged_copies_by_stripe
                     .entry(key.stripe)
                     .or_default()
                     .push((disk_id, key));
             });
         }
-        if damaged_copies.is_empty() {
+        if damaged_copies_by_stripe.is_empty() {
             return Ok(Vec::new());
         }
         let map = self.worker.metadata.refresh_map().await?;
         let mut jobs = Vec::new();
-        for (stripe_id, copies) in damaged_copies {
+        for (stripe_id, copies) in damaged_copies_by_stripe {
             // The shards of a metadata backup have no stripe row. They are not repaired, because
             // the next backup replaces them.
             let may_have_row = self
@@ -257,7 +261,7 @@ impl<'a> RepairRound<'a> {
     async fn has_no_misplaced_shards(&self) -> Result<bool, RoundError> {
         let map = self.worker.metadata.map();
         let assignment = self.assignment_for_map(&map);
-        let mut row_scan = assignment.scan_rows(&self.worker.metadata);
+        let mut row_scan = assignment.start_row_scan(&self.worker.metadata);
         while let Some(page) = row_scan.next_page().await? {
             if page
                 .iter()
@@ -275,7 +279,7 @@ impl<'a> RepairRound<'a> {
         assignment: &RepairAssignment<'_>,
     ) -> Result<(u64, BTreeSet<usize>), RoundError> {
         let (mut shard_count, mut urgency_ranks) = (0, BTreeSet::new());
-        let mut row_scan = assignment.scan_rows(&self.worker.metadata);
+        let mut row_scan = assignment.start_row_scan(&self.worker.metadata);
         while let Some(page) = row_scan.next_page().await? {
             for row in &page {
                 let row_shard_count = assignment.shards_to_repair(row).len();
@@ -307,5 +311,5 @@ fn row_references_copy(map: &ClusterMap, row: &StripeRow, disk_id: DiskId, key: 
         && !map.is_lost(disk_id)
         && map
             .shard_locations(row, key.index)
-            .any(|holder| holder == disk_id)
+            .any(|holder_disk_id| holder_disk_id == disk_id)
 }

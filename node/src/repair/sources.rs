@@ -136,7 +136,7 @@ impl ShardSources {
                 .next()
                 .filter(|_| first_parity_index.is_none());
             let remote_disk_id =
-                holder_disk_id.filter(|holder| !self.local_disks.contains_key(holder));
+                holder_disk_id.filter(|disk_id| !self.local_disks.contains_key(disk_id));
             // Local disks rank first, then remote disks with no recent latency sample, then the
             // other remote disks by latency.
             remote_disk_id.map_or(0, |remote_disk_id| {
@@ -147,7 +147,7 @@ impl ShardSources {
             let may_hang = self
                 .map
                 .shard_locations(row, *index)
-                .any(|holder| self.map.is_lost(holder));
+                .any(|disk_id| self.map.is_lost(disk_id));
             (may_hang, parity_rank(*index), latency_rank(*index))
         });
         if ordered_candidates.len() < shape.data_shard_count() {
@@ -164,22 +164,24 @@ impl ShardSources {
         candidate_indices: &[ShardIndex],
         verify_mode: VerifyMode,
     ) -> Result<Vec<FetchedShard>, FetchError> {
-        let (mut untried_candidates, input_count) = (
+        let (mut untried_candidates, required_input_count) = (
             candidate_indices.iter().copied(),
             row.shape().data_shard_count(),
         );
-        let (mut inputs, mut last_error) =
-            (Vec::with_capacity(input_count), FetchError::ConnectionLost);
-        while inputs.len() < input_count {
-            let batch: Vec<ShardIndex> = untried_candidates
+        let (mut inputs, mut last_error) = (
+            Vec::with_capacity(required_input_count),
+            FetchError::ConnectionLost,
+        );
+        while inputs.len() < required_input_count {
+            let indices_to_fetch: Vec<ShardIndex> = untried_candidates
                 .by_ref()
-                .take(input_count - inputs.len())
+                .take(required_input_count - inputs.len())
                 .collect();
-            if batch.is_empty() {
+            if indices_to_fetch.is_empty() {
                 return Err(last_error);
             }
             for result in join_all(
-                batch
+                indices_to_fetch
                     .into_iter()
                     .map(|index| self.fetch_from_any_holder(row, index, verify_mode)),
             )

@@ -55,8 +55,8 @@ pub(super) fn is_healthy_with_space(status: &DiskStatus) -> bool {
 pub(super) fn full_or_unhealthy_disks(status: &ClusterStatus) -> BTreeSet<DiskId> {
     let disk_statuses = status.disks.values().flatten();
     disk_statuses
-        .filter(|disk| !is_healthy_with_space(disk))
-        .map(|disk| disk.disk)
+        .filter(|disk_status| !is_healthy_with_space(disk_status))
+        .map(|disk_status| disk_status.disk)
         .collect()
 }
 
@@ -73,13 +73,13 @@ pub(super) async fn spread_shards(worker: &RepairWorker) -> Result<usize, RoundE
     };
     let disk_statuses = || status.disks.values().flatten();
     let writable_disks: BTreeSet<DiskId> = disk_statuses()
-        .filter(|disk| is_healthy_with_space(disk))
-        .map(|disk| disk.disk)
+        .filter(|disk_status| is_healthy_with_space(disk_status))
+        .map(|disk_status| disk_status.disk)
         .collect();
-    let is_usable_local_disk = |disk: &DiskId| {
+    let is_usable_local_disk = |disk_id: &DiskId| {
         worker
             .disks
-            .get(disk)
+            .get(disk_id)
             .is_some_and(|store| !store.is_poisoned())
     };
     // If all disks have space, normal repair returns the shards to their home disks instead.
@@ -98,7 +98,7 @@ pub(super) async fn spread_shards(worker: &RepairWorker) -> Result<usize, RoundE
          are full"
     );
     let mut scheduler = RoundScheduler::new(worker, &status.map)?;
-    let mut spread_shard_count = 0;
+    let mut moved_shard_count = 0;
     for job in jobs {
         let RepairJobResult {
             row,
@@ -106,12 +106,12 @@ pub(super) async fn spread_shards(worker: &RepairWorker) -> Result<usize, RoundE
             ..
         } = job.run(scheduler.context()).await;
         for shard in repaired_shards {
-            spread_shard_count +=
+            moved_shard_count +=
                 usize::from(commit_new_location(worker, scheduler.context(), &row, shard).await?);
         }
     }
     scheduler.abort_jobs().await;
-    Ok(spread_shard_count)
+    Ok(moved_shard_count)
 }
 
 /// Returns a job for each stripe that has shards to spread to this node. The least redundant
@@ -138,15 +138,15 @@ async fn find_spread_jobs(
             let Some(last_row) = rows.last() else { break };
             cursor = Some(last_row.id);
             for row in rows {
-                let moves =
-                    map.plan_misplaced_shard_moves(&row, |disk| writable_disks.contains(&disk));
+                let moves = map
+                    .plan_misplaced_shard_moves(&row, |disk_id| writable_disks.contains(&disk_id));
                 let moves = moves
                     .into_iter()
-                    .filter(|(_, destination)| is_local(destination));
+                    .filter(|(_, destination_disk_id)| is_local(destination_disk_id));
                 let shards_to_repair: Vec<ShardToRepair> = moves
-                    .map(|(index, disk)| ShardToRepair {
+                    .map(|(index, destination_disk_id)| ShardToRepair {
                         index,
-                        home_disk: disk,
+                        home_disk: destination_disk_id,
                         override_disk: row.override_for(index),
                     })
                     .collect();

@@ -96,7 +96,7 @@ impl<'a> RoundScheduler<'a> {
     /// Repairs stripes in order of urgency, by scanning the stripe table once per urgency rank. The
     /// last scan repairs all remaining stripes, whatever their rank, since a stripe's rank may have
     /// changed meanwhile.
-    pub(super) async fn scan_all_ranks(
+    pub(super) async fn repair_in_urgency_order(
         &mut self,
         assignment: &RepairAssignment<'_>,
         urgency_ranks: &BTreeSet<usize>,
@@ -119,7 +119,7 @@ impl<'a> RoundScheduler<'a> {
         only_rank: Option<usize>,
         handled_stripe_ids: &mut HashSet<StripeId>,
     ) -> Result<(), RoundError> {
-        let mut row_scan = assignment.scan_rows(&self.worker.metadata);
+        let mut row_scan = assignment.start_row_scan(&self.worker.metadata);
         while !self.check_for_new_losses(assignment)
             && let Some(page) = row_scan.next_page().await?
         {
@@ -243,11 +243,11 @@ impl<'a> RoundScheduler<'a> {
             return Err(RoundError::StripeRepairPanicked);
         };
         self.bytes_in_flight = self.bytes_in_flight.saturating_sub(row.shard_bytes());
-        if let Some((method, duration)) = latency_sample {
+        if let Some((method, latency)) = latency_sample {
             self.concurrency_limit.record_latency(
                 method,
                 row.shard_bytes(),
-                duration,
+                latency,
                 Instant::now(),
             );
         }
@@ -263,10 +263,10 @@ impl<'a> RoundScheduler<'a> {
             self.failed_shards.add(&row, *index);
         }
         let to_stale_override = |shard: ShardToRepair| {
-            shard.override_disk.map(|disk| DisplacedShard {
+            shard.override_disk.map(|override_disk_id| DisplacedShard {
                 stripe: row.id,
                 shard_index: shard.index,
-                disk,
+                disk: override_disk_id,
             })
         };
         self.overrides_to_clear
@@ -279,13 +279,13 @@ impl<'a> RoundScheduler<'a> {
     /// Clears the overrides of repaired shards, in each metadata group that has at least
     /// `min_batch_size` of them to clear.
     async fn clear_overrides(&mut self, min_batch_size: usize) -> Result<(), RoundError> {
-        for (&meta_group_id, shards) in &mut self.overrides_to_clear {
-            if shards.len() < min_batch_size {
+        for (&meta_group_id, stale_overrides) in &mut self.overrides_to_clear {
+            if stale_overrides.len() < min_batch_size {
                 continue;
             }
             let command = IndexCommand::ClearOverrides {
                 epoch: self.context.sources.map.epoch,
-                shards: std::mem::take(shards),
+                shards: std::mem::take(stale_overrides),
             };
             let command_id = CommandId {
                 lease: LeaseId(0),

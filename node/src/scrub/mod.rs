@@ -26,7 +26,7 @@ use crate::background::BackgroundTask;
 use crate::config::{NodeConfig, ScrubConfig};
 use crate::store::DiskStore;
 use progress::ScrubCounters;
-use scrubber::Scrubber;
+use scrubber::DiskScrubber;
 use state::ScrubState;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -40,7 +40,7 @@ use tokio::sync::watch;
 pub struct NodeScrubbers {
     /// Declared first, and therefore dropped first. The scrubbers wait on `latest_request_number`,
     /// so they must be aborted before that sender is dropped.
-    _scrubber_tasks: BackgroundTask,
+    _spawner_task: BackgroundTask,
     open_disks: watch::Receiver<OpenDisks>,
     counters: Arc<ScrubCounters>,
     latest_request_number: watch::Sender<u64>,
@@ -67,7 +67,7 @@ impl NodeScrubbers {
             .keys()
             .for_each(|disk_id| counters.set_state(*disk_id, ScrubState::default(), 0));
         Self {
-            _scrubber_tasks: BackgroundTask::spawn(spawner.spawn_as_disks_open(open_disks.clone())),
+            _spawner_task: BackgroundTask::spawn(spawner.spawn_as_disks_open(open_disks.clone())),
             open_disks,
             counters,
             latest_request_number,
@@ -92,11 +92,11 @@ impl NodeScrubbers {
                 .is_some_and(|store: &Arc<DiskStore<Buffer>>| !store.is_poisoned())
         };
         let disks_in_service = disks.values().filter(|store| !store.is_poisoned());
-        let pending_repair_count = disks_in_service
+        let pending_rebuild_count = disks_in_service
             .map(|store| store.damaged_keys().len() as u64)
             .sum();
         ScrubProgress {
-            pending_rebuilds: pending_repair_count,
+            pending_rebuilds: pending_rebuild_count,
             ..self
                 .counters
                 .progress(*self.latest_request_number.borrow(), is_in_service)
@@ -120,7 +120,7 @@ impl ScrubberSpawner {
             for (disk_id, store) in disks {
                 scrubber_tasks.entry(disk_id).or_insert_with(|| {
                     let (metadata, counters) = (self.metadata.clone(), Arc::clone(&self.counters));
-                    let scrubber = Scrubber::new(
+                    let scrubber = DiskScrubber::new(
                         store,
                         metadata,
                         self.config,

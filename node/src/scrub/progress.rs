@@ -76,13 +76,13 @@ impl ScrubCounters {
             }
             let state = &disk_counters.state;
             total.completed_request = total.completed_request.min(state.completed_request_number);
-            let age_s = state
+            let cycle_age_s = state
                 .last_cycle_end_s
                 .map(|ended_s| state.uptime_s.saturating_sub(ended_s));
             total.oldest_cycle_age_seconds = total
                 .oldest_cycle_age_seconds
-                .zip(age_s)
-                .map(|(max_age_s, age_s)| max_age_s.max(age_s));
+                .zip(cycle_age_s)
+                .map(|(max_age_s, cycle_age_s)| max_age_s.max(cycle_age_s));
             if state.phase != ScrubPhase::Idle {
                 total.disks_in_progress += 1;
                 total.bytes_to_read += disk_counters.bytes_to_read.max(state.bytes_read);
@@ -100,20 +100,20 @@ mod tests {
     #[test]
     fn request_completes_when_last_serving_disk_finishes() {
         let counters = ScrubCounters::default();
-        let mut first_state = ScrubState {
+        let mut finished_disk_state = ScrubState {
             uptime_s: 100,
             ..ScrubState::default()
         };
-        first_state.start_cycle(3, 1);
-        first_state.finish_cycle();
-        let mut second_state = ScrubState {
+        finished_disk_state.start_cycle(3, 1);
+        finished_disk_state.finish_cycle();
+        let mut scrubbing_disk_state = ScrubState {
             uptime_s: 50,
             ..ScrubState::default()
         };
-        second_state.start_cycle(3, 1);
-        second_state.bytes_read = 10;
-        counters.set_state(DiskId(1), first_state, 70);
-        counters.set_state(DiskId(2), second_state, 40);
+        scrubbing_disk_state.start_cycle(3, 1);
+        scrubbing_disk_state.bytes_read = 10;
+        counters.set_state(DiskId(1), finished_disk_state, 70);
+        counters.set_state(DiskId(2), scrubbing_disk_state, 40);
         counters.record_problem(DiskId(2), ShardProblem::Missing);
         let progress = counters.progress(3, |_| true);
         assert_eq!(

@@ -142,7 +142,7 @@ impl ScrubState {
             (0, []) => ScrubPhase::Idle,
             (1, []) => ScrubPhase::CompareTable,
             (2, []) => ScrubPhase::VerifyCopies(None),
-            (2, key) => ScrubPhase::VerifyCopies(Some(ShardKey::from_bytes(key)?)),
+            (2, key_bytes) => ScrubPhase::VerifyCopies(Some(ShardKey::from_bytes(key_bytes)?)),
             _ => return None,
         };
         let last_cycle_end_s = Some(encoded_cycle_end_s).filter(|end_s| *end_s != u64::MAX);
@@ -257,18 +257,18 @@ mod tests {
     #[test]
     fn first_cycles_are_staggered_and_finish_in_time() {
         let cycle_period = Duration::from_secs(14 * 86_400);
-        let mut delays: Vec<_> = (0..2400)
+        let mut delays_s: Vec<_> = (0..2400)
             .map(|id| first_cycle_delay(DiskId(id), cycle_period).as_secs())
             .collect();
-        delays.sort_unstable();
-        assert!(delays[0] >= 600 && delays[2399] <= 600 + cycle_period.as_secs() / 5);
-        let min_spread = delays
+        delays_s.sort_unstable();
+        assert!(delays_s[0] >= 600 && delays_s[2399] <= 600 + cycle_period.as_secs() / 5);
+        let min_spread_s = delays_s
             .windows(50)
             .map(|window| window[49] - window[0])
             .min();
         assert!(
-            min_spread > Some(3600),
-            "the first cycles are too close together: 50 disks start within {min_spread:?} s"
+            min_spread_s > Some(3600),
+            "the first cycles are too close together: 50 disks start within {min_spread_s:?} s"
         );
     }
 }

@@ -147,7 +147,7 @@ impl DirectReadClients {
         session_id: u64,
         connection_id: u64,
     ) -> Option<Arc<ConnectedClient>> {
-        let registration = async {
+        let wait_for_registration = async {
             loop {
                 let notified = self.connection_added.notified();
                 if let Some(client) = self.find_and_mark_used(session_id, connection_id) {
@@ -156,7 +156,7 @@ impl DirectReadClients {
                 notified.await;
             }
         };
-        timeout(REGISTRATION_TIMEOUT.scaled(), registration)
+        timeout(REGISTRATION_TIMEOUT.scaled(), wait_for_registration)
             .await
             .ok()
     }
@@ -211,14 +211,14 @@ impl DirectReadClients {
             }
             return;
         }
-        let private_pool = self
+        let permit_and_domain = self
             .private_pool_permits
             .try_acquire()
             .ok()
             .and_then(|permit| {
                 Some((permit, Domain::open(self.private_pool_config.clone()).ok()?))
             });
-        let Some((_permit, domain)) = private_pool else {
+        let Some((_permit, domain)) = permit_and_domain else {
             tracing::debug!("rejected an shm client: no memory is left for its private pool");
             return incoming.reject().await;
         };

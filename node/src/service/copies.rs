@@ -26,12 +26,12 @@ pub(super) fn spawn_list_page(
         let listing_result = store
             .run_blocking(move |store| store.list_copies(after_key, limit))
             .await;
-        let result = listing_result.and_then(|inner| inner).map(to_response);
+        let result = listing_result.and_then(|inner| inner).map(to_wire_page);
         pending_response.send(StorageResponse::ListedCopies { request_id, result });
     });
 }
 
-fn to_response(
+fn to_wire_page(
     CopyPage {
         copies,
         next_cursor,

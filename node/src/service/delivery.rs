@@ -80,24 +80,34 @@ impl GatewayDeliveries {
     pub(super) async fn spawn_delivery(self: &Arc<Self>, request_id: u32, delivery: ChunkDelivery) {
         let Ok(permit) = self.delivery_permits.clone().try_acquire_owned() else {
             return self
-                .respond(request_id, Err(ShardError::Overloaded.into()))
+                .respond_to_gateway(request_id, Err(ShardError::Overloaded.into()))
                 .await;
         };
-        let deliveries = self.clone();
+        let gateway_deliveries = self.clone();
         tokio::spawn(async move {
             match delivery.destination {
                 Destination::Connection {
-                    session,
+                    session: session_id,
                     connection_id,
-                    remote,
+                    remote: client_memory,
                 } => {
-                    let write =
-                        deliveries.write_over_connection(&delivery, session, connection_id, remote);
-                    deliveries.respond(request_id, write.await).await;
+                    let write_future = gateway_deliveries.write_over_connection(
+                        &delivery,
+                        session_id,
+                        connection_id,
+                        client_memory,
+                    );
+                    gateway_deliveries
+                        .respond_to_gateway(request_id, write_future.await)
+                        .await;
                 }
                 Destination::DcTarget(dc_destination) => {
-                    Box::pin(deliveries.write_to_dc_target(request_id, &delivery, dc_destination))
-                        .await;
+                    Box::pin(gateway_deliveries.write_to_dc_target(
+                        request_id,
+                        &delivery,
+                        dc_destination,
+                    ))
+                    .await;
                 }
             }
             drop(permit);
@@ -107,16 +117,17 @@ impl GatewayDeliveries {
     /// Tells the waiting delivery identified by `deliver_request_id` to write its chunk. Responds
     /// with `Expired` if it is no longer waiting.
     pub(super) async fn start_write(&self, request_id: u32, deliver_request_id: u32) {
-        let sender = self
+        let start_write_sender = self
             .deliveries_awaiting_start_write
             .lock()
             .remove(&deliver_request_id);
-        if sender.is_none_or(|sender| sender.send(request_id).is_err()) {
-            self.respond(request_id, Err(DeliveryError::Expired)).await;
+        if start_write_sender.is_none_or(|sender| sender.send(request_id).is_err()) {
+            self.respond_to_gateway(request_id, Err(DeliveryError::Expired))
+                .await;
         }
     }
 
-    async fn respond(&self, request_id: u32, result: DeliveryResult) {
+    async fn respond_to_gateway(&self, request_id: u32, result: DeliveryResult) {
         let message = FromNode::Delivered { request_id, result }.to_bytes();
         // Ignore errors: the `PeerSession` that serves this gateway handles connection failures.
         let _ = self.gateway_connection.post_send(message.into()).await;
@@ -170,15 +181,16 @@ impl GatewayDeliveries {
     ) {
         let (queue_pair, chunk) = match self.prepare_dc_write(delivery, dc_destination).await {
             Ok(prepared) => prepared,
-            Err(error) => return self.respond(request_id, Err(error)).await,
+            Err(error) => return self.respond_to_gateway(request_id, Err(error)).await,
         };
-        let (sender, receiver) = oneshot::channel();
+        let (start_write_sender, start_write_receiver) = oneshot::channel();
         let start_write_deadline = Instant::now() + DC_WRITE_START_TIMEOUT.scaled();
         self.deliveries_awaiting_start_write
             .lock()
-            .insert(request_id, sender);
-        self.respond(request_id, Ok(chunk.chunk_digest)).await;
-        let start_write_result = timeout_at(start_write_deadline, receiver).await;
+            .insert(request_id, start_write_sender);
+        self.respond_to_gateway(request_id, Ok(chunk.chunk_digest))
+            .await;
+        let start_write_result = timeout_at(start_write_deadline, start_write_receiver).await;
         self.deliveries_awaiting_start_write
             .lock()
             .remove(&request_id);
@@ -189,25 +201,26 @@ impl GatewayDeliveries {
         // the deadline has passed.
         if Instant::now() >= start_write_deadline {
             return self
-                .respond(start_write_request_id, Err(DeliveryError::Expired))
+                .respond_to_gateway(start_write_request_id, Err(DeliveryError::Expired))
                 .await;
         }
         let destination = RemoteAddress {
             address: dc_destination.address,
             key: dc_destination.remote_key,
         };
-        let write = async {
+        let write_future = async {
             let mut completion = queue_pair.post_write(chunk.data, destination, None).await?;
             completion.wait().await
         };
-        let result = match timeout(DC_WRITE_TIMEOUT.scaled(), write).await {
+        let result = match timeout(DC_WRITE_TIMEOUT.scaled(), write_future).await {
             Ok(Ok(())) => Ok(chunk.chunk_digest),
             Ok(Err(_)) | Err(_) => {
                 queue_pair.close();
                 Err(DeliveryError::WriteFailed)
             }
         };
-        self.respond(start_write_request_id, result).await;
+        self.respond_to_gateway(start_write_request_id, result)
+            .await;
     }
 
     async fn prepare_dc_write(
@@ -281,7 +294,7 @@ impl GatewayDeliveries {
             skip_verification: is_planted(Bug::DirectReadUnverified),
             is_background: false,
         };
-        let (sender, receiver) = oneshot::channel();
+        let (chunk_sender, chunk_receiver) = oneshot::channel();
         let client_pool_clone = client_pool.cloned();
         // This callback hashes and copies on the disk's reader thread, where the data is still in
         // the CPU cache. That also spreads the load: each disk has its own reader thread, but all
@@ -300,10 +313,10 @@ impl GatewayDeliveries {
                 }
                 Ok((chunk, is_in_client_pool))
             });
-            drop(sender.send(result));
+            drop(chunk_sender.send(result));
         };
         store.fetch_with_options(options, fetch_range, read_buffer, Box::new(on_done));
-        let (mut chunk, is_in_client_pool) = receiver
+        let (mut chunk, is_in_client_pool) = chunk_receiver
             .await
             .unwrap_or(Err(ShardError::DiskOutOfService))?;
         if !is_in_client_pool && let Some(client_pool) = client_pool {
@@ -317,9 +330,9 @@ impl GatewayDeliveries {
 }
 
 async fn acquire_with_timeout<T, E>(
-    acquisition: impl Future<Output = Result<T, E>>,
+    acquire_future: impl Future<Output = Result<T, E>>,
 ) -> Result<T, ShardError> {
-    let result = timeout(MEMORY_TIMEOUT.scaled(), acquisition).await;
+    let result = timeout(MEMORY_TIMEOUT.scaled(), acquire_future).await;
     result
         .ok()
         .and_then(Result::ok)

@@ -188,17 +188,17 @@ mod tests {
         map
     }
 
-    fn add_node(map: &mut ClusterMap, id: u32) {
+    fn add_node(map: &mut ClusterMap, node_id: u32) {
         let node = Node {
             endpoints: Vec::new(),
             rack: "r".to_owned(),
             state: NodeState::Up,
         };
-        map.nodes.insert(NodeId(id), node);
+        map.nodes.insert(NodeId(node_id), node);
         map.disks.insert(
-            DiskId(id),
+            DiskId(node_id),
             Disk {
-                node: NodeId(id),
+                node: NodeId(node_id),
                 weight: 1,
                 state: DiskState::Up,
             },

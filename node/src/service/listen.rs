@@ -27,7 +27,11 @@ use tokio::task::{JoinHandle, JoinSet};
 const CONNECTIONS_MAX: usize = 2048;
 
 pub(crate) fn validate_config(config: &NodeConfig) -> Result<(), StartError> {
-    let mut disk_ids: Vec<_> = config.disks.iter().map(|disk| disk.id).collect();
+    let mut disk_ids: Vec<_> = config
+        .disks
+        .iter()
+        .map(|disk_config| disk_config.id)
+        .collect();
     disk_ids.sort_unstable();
     disk_ids.dedup();
     if disk_ids.len() != config.disks.len() {
@@ -119,37 +123,39 @@ impl NodeListeners {
             &optional_providers,
         )?);
         let (stop_sender, stop_receiver) = watch::channel(false);
-        let mut listener_set = Self {
+        let mut node_listeners = Self {
             endpoints: Vec::new(),
             tasks: Vec::new(),
             stop_sender,
         };
-        let (clients, client_listeners) = DirectReadClients::open(config).await?;
-        let clients = node_state
+        let (direct_read_clients, client_listeners) = DirectReadClients::open(config).await?;
+        let direct_read_clients = node_state
             .direct_read_clients
-            .get_or_init(|| Arc::new(clients));
+            .get_or_init(|| Arc::new(direct_read_clients));
         for listener in client_listeners {
-            let accept_future = clients.clone().accept_loop(listener, stop_receiver.clone());
-            listener_set.tasks.push(tokio::spawn(accept_future));
+            let accept_future = direct_read_clients
+                .clone()
+                .accept_loop(listener, stop_receiver.clone());
+            node_listeners.tasks.push(tokio::spawn(accept_future));
         }
         let listen_result = staging.domain.listen_all(&config.fabric).await;
         let listeners = listen_result.map_err(|(_, error)| StartError::Listen(error))?;
         for listener in listeners {
-            listener_set.endpoints.push(listener.local_endpoint());
+            node_listeners.endpoints.push(listener.local_endpoint());
             let accept_future = accept_loop(
                 Arc::clone(node_state),
                 staging.clone(),
                 listener,
                 stop_receiver.clone(),
             );
-            listener_set.tasks.push(tokio::spawn(accept_future));
+            node_listeners.tasks.push(tokio::spawn(accept_future));
         }
-        if listener_set.endpoints.is_empty() {
+        if node_listeners.endpoints.is_empty() {
             return Err(StartError::Config(
                 "the shard service could not listen on any of its configured endpoints",
             ));
         }
-        Ok(listener_set)
+        Ok(node_listeners)
     }
 
     /// Stops the listeners and closes their connections.
@@ -236,7 +242,7 @@ async fn serve_peer(
             return incoming.reject().await;
         }
     };
-    let Some(reservation) = staging.reserve(if hello.will_store {
+    let Some(slot_reservation) = staging.reserve_slots(if hello.will_store {
         node_state.slots_per_peer
     } else {
         0
@@ -253,13 +259,13 @@ async fn serve_peer(
             return tracing::debug!(%error, "failed to accept a peer's connection to the shard service");
         }
     };
-    let slot_buffers = tokio::select! {
-        memory = reservation.lease_buffers(connection.pool()) => memory,
+    let slot_buffers_result = tokio::select! {
+        memory = slot_reservation.lease_buffers(connection.pool()) => memory,
         () = wait_for_stop(&mut stop_receiver) => return connection.close().await,
     };
-    match slot_buffers {
+    match slot_buffers_result {
         Ok(slot_buffers) => {
-            PeerSession::new(node_state, connection, reservation, !hello.will_store)
+            PeerSession::new(node_state, connection, slot_reservation, !hello.will_store)
                 .run(slot_buffers, stop_receiver)
                 .await;
         }
@@ -280,8 +286,14 @@ mod tests {
     #[tokio::test]
     async fn new_peer_waits_for_memory_and_then_gets_a_staging_slot() {
         let key = ClusterKey::from_bytes([3; 32]);
-        let open_domain = |name, bytes| {
-            Domain::open(DomainConfig::new(Provider::Tcp, name, key.clone(), bytes)).unwrap()
+        let open_domain = |name, pool_bytes| {
+            Domain::open(DomainConfig::new(
+                Provider::Tcp,
+                name,
+                key.clone(),
+                pool_bytes,
+            ))
+            .unwrap()
         };
         let (staging, client_domain) = (
             StagingMemory::new(open_domain("node", STAGING_BYTES_MIN)),

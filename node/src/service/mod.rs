@@ -47,7 +47,7 @@ pub(crate) struct SharedNodeState {
     pub(crate) epoch_check: EpochCheck,
     /// Reconstructs shards on behalf of other nodes. The weak reference is valid only while this
     /// node's repair task is running.
-    reconstructor: RwLock<Weak<ReconstructionHelper>>,
+    reconstruction_helper: RwLock<Weak<ReconstructionHelper>>,
     /// The addresses of all nodes and metadata replicas, as last reported by the metadata service.
     topology: RwLock<Option<Arc<Topology>>>,
     /// The state for direct reads to clients. Set before the shard service accepts connections.
@@ -61,18 +61,18 @@ pub(crate) struct SharedNodeState {
 
 impl SharedNodeState {
     pub(crate) fn new(config: &NodeConfig) -> Self {
-        let placeholder_statuses = config.disks.iter().map(|disk| DiskStatus {
-            disk: disk.id,
+        let placeholder_statuses = config.disks.iter().map(|disk_config| DiskStatus {
+            disk: disk_config.id,
             healthy: false,
             shards: 0,
             used_bytes: 0,
-            capacity_bytes: disk.capacity_bytes,
+            capacity_bytes: disk_config.capacity_bytes,
             flushes: 0,
         });
         let placeholder_statuses = placeholder_statuses.collect();
         let NodeConfig {
             cluster: cluster_id,
-            node: node_id,
+            node,
             slots_per_peer,
             backups_only,
             ..
@@ -80,7 +80,7 @@ impl SharedNodeState {
         let initial_states = config
             .disks
             .iter()
-            .map(|disk| (disk.id, DiskOpenState::Opening(Arc::default())));
+            .map(|disk_config| (disk_config.id, DiskOpenState::Opening(Arc::default())));
         let (open_disks, unopened_disk_states) = (
             watch::Sender::default(),
             watch::Sender::new(initial_states.collect()),
@@ -89,12 +89,12 @@ impl SharedNodeState {
             open_disks,
             placeholder_statuses,
             unopened_disk_states,
-            epoch_check: EpochCheck::new(node_id),
-            reconstructor: RwLock::default(),
+            epoch_check: EpochCheck::new(node),
+            reconstruction_helper: RwLock::default(),
             topology: RwLock::default(),
             direct_read_clients: OnceLock::new(),
             cluster_id,
-            node_id,
+            node_id: node,
             slots_per_peer,
             backups_only,
         }
@@ -144,9 +144,12 @@ impl SharedNodeState {
         Ok(store)
     }
 
-    /// Enables reconstruction for other nodes, for as long as `reconstructor` lives.
-    pub(crate) fn set_reconstructor(&self, reconstructor: &Arc<ReconstructionHelper>) {
-        *self.reconstructor.write() = Arc::downgrade(reconstructor);
+    /// Enables reconstruction for other nodes, for as long as `reconstruction_helper` lives.
+    pub(crate) fn set_reconstruction_helper(
+        &self,
+        reconstruction_helper: &Arc<ReconstructionHelper>,
+    ) {
+        *self.reconstruction_helper.write() = Arc::downgrade(reconstruction_helper);
     }
 
     /// Returns the topology that the metadata service last reported. If it has reported none since
@@ -165,8 +168,8 @@ impl SharedNodeState {
         *self.topology.write() = Some(topology);
     }
 
-    fn reconstructor(&self) -> Option<Arc<ReconstructionHelper>> {
-        self.reconstructor.read().upgrade()
+    fn reconstruction_helper(&self) -> Option<Arc<ReconstructionHelper>> {
+        self.reconstruction_helper.read().upgrade()
     }
 
     /// Returns the error for a request to a disk that is not open. The error is retryable if the

@@ -21,7 +21,7 @@ pub(super) enum StorageResponse {
     FetchedMany {
         request_id: u32,
         peer_memory: Remote,
-        read_buffer: Buffer,
+        batch_buffer: Buffer,
         results: Vec<Result<ShardChecksums, ShardError>>,
     },
     Reconstructed {
@@ -91,7 +91,7 @@ impl PendingResponse {
 
     /// Consumes the guard without notifying the connection's task. Use this if the storage thread
     /// has already responded to the peer itself.
-    pub(super) fn dismiss(mut self) {
+    pub(super) fn disarm(mut self) {
         self.0 = None;
     }
 

@@ -61,7 +61,7 @@ const VERIFY_SHARDS_MAX: usize = 256;
 /// large one would delay the reader thread's other reads.
 const READER_THREAD_TCP_BYTES_MAX: u32 = 64 << 10;
 
-struct PendingVerify {
+struct PendingVerifyRequest {
     results: Vec<Result<(), ShardError>>,
     remaining_count: usize,
 }
@@ -84,7 +84,7 @@ pub(super) struct PeerSession {
     /// which complete most fetches themselves.
     fetches_in_flight: Arc<AtomicUsize>,
     list_requests_in_flight: usize,
-    pending_verify_requests: HashMap<u32, PendingVerify>,
+    pending_verify_requests: HashMap<u32, PendingVerifyRequest>,
     direct_read_deliveries: Arc<GatewayDeliveries>,
     /// Whether the peer is another node that reads for repair. Such reads have lower priority than
     /// client reads.
@@ -110,7 +110,7 @@ impl PeerSession {
     pub(super) fn new(
         node_state: Arc<SharedNodeState>,
         connection: Connection,
-        reservation: SlotReservation,
+        slot_reservation: SlotReservation,
         is_background_peer: bool,
     ) -> Self {
         // The channel is unbounded, but cannot grow without limit. Each response belongs to a
@@ -122,7 +122,7 @@ impl PeerSession {
             node_state,
             pool: connection.pool().clone(),
             connection,
-            _slot_reservation: reservation,
+            _slot_reservation: slot_reservation,
             staging_slot_grants: Vec::new(),
             response_tx,
             response_rx,
@@ -195,14 +195,14 @@ impl PeerSession {
             let grant = self.grant_slot(buffer)?;
             self.staging_slot_grants.push(Some(grant));
         }
-        let slots = self
+        let slot_addresses = self
             .staging_slot_grants
             .iter()
             .flatten()
             .map(Grant::remote)
             .collect();
         self.send_message(&FromNode::Slots {
-            slots,
+            slots: slot_addresses,
             epoch: self.node_state.epoch_check.epoch(),
         })
         .await
@@ -288,10 +288,10 @@ impl PeerSession {
             StorageResponse::FetchedMany {
                 request_id,
                 peer_memory,
-                read_buffer,
+                batch_buffer,
                 results,
             } => {
-                self.on_fetched_many(request_id, peer_memory, read_buffer, results)
+                self.on_fetched_many(request_id, peer_memory, batch_buffer, results)
                     .await
             }
             StorageResponse::Reconstructed {
@@ -366,7 +366,7 @@ impl PeerSession {
                 shard,
                 offset,
                 bytes,
-                destination,
+                destination: peer_memory,
             } => {
                 let (epoch, skip_verification) = (Some(epoch), false);
                 self.start_or_queue_fetch(FetchRequest {
@@ -374,7 +374,7 @@ impl PeerSession {
                     shard,
                     offset,
                     bytes,
-                    peer_memory: destination,
+                    peer_memory,
                     epoch,
                     skip_verification,
                 })
@@ -386,7 +386,7 @@ impl PeerSession {
                 shard,
                 offset,
                 bytes,
-                destination,
+                destination: peer_memory,
             } => {
                 let (epoch, skip_verification) = (Some(epoch), true);
                 self.start_or_queue_fetch(FetchRequest {
@@ -394,7 +394,7 @@ impl PeerSession {
                     shard,
                     offset,
                     bytes,
-                    peer_memory: destination,
+                    peer_memory,
                     epoch,
                     skip_verification,
                 })
@@ -403,18 +403,18 @@ impl PeerSession {
             ToNode::Reconstruct {
                 request_id,
                 stripe_row,
-                index,
-                destination,
+                index: shard_index,
+                destination: peer_memory,
             } => {
-                self.reconstruct_for_peer(request_id, *stripe_row, index, destination)
+                self.reconstruct_for_peer(request_id, *stripe_row, shard_index, peer_memory)
                     .await
             }
             ToNode::FetchMany {
                 request_id,
                 ranges,
-                destination,
+                destination: peer_memory,
             } => {
-                self.start_fetch_many(request_id, &ranges, destination)
+                self.start_fetch_many(request_id, &ranges, peer_memory)
                     .await
             }
             ToNode::DirectReadSupport { request_id } => {
@@ -474,7 +474,7 @@ impl PeerSession {
             ToNode::ListCopies {
                 request_id,
                 disk,
-                after,
+                after: after_key,
                 limit,
             } => {
                 let error = match self.node_state.disk(disk) {
@@ -482,7 +482,7 @@ impl PeerSession {
                         self.list_requests_in_flight += 1;
                         spawn_list_page(
                             store,
-                            after,
+                            after_key,
                             limit,
                             request_id,
                             self.new_pending_response(),
@@ -538,8 +538,9 @@ impl PeerSession {
         if let (None, Some(first_fetch)) =
             (&self.pending_buffer_lease, self.waiting_fetches.front())
         {
-            let (pool, bytes) = (self.pool.clone(), required_buffer_bytes(first_fetch));
-            self.pending_buffer_lease = Some(Box::pin(async move { pool.lease(bytes).await }));
+            let (pool, buffer_bytes) = (self.pool.clone(), required_buffer_bytes(first_fetch));
+            self.pending_buffer_lease =
+                Some(Box::pin(async move { pool.lease(buffer_bytes).await }));
         }
     }
 
@@ -577,9 +578,11 @@ impl PeerSession {
         let can_reader_thread_post =
             connection.provider() != Provider::Tcp || request.bytes <= READER_THREAD_TCP_BYTES_MAX;
         let on_done = move |result: Result<FetchedBlocks<Buffer>, (Buffer, ShardError)>| {
-            let result = result.map_err(|(_, error)| error).and_then(|fetched| {
-                FetchReply::new(request.request_id, request.peer_memory, fetched)
-            });
+            let result = result
+                .map_err(|(_, error)| error)
+                .and_then(|fetched_blocks| {
+                    FetchReply::new(request.request_id, request.peer_memory, fetched_blocks)
+                });
             // Send the reply from the reader thread, which avoids waking the session's task. If the
             // send queue is full or the connection has failed, pass the result to the session's
             // task instead.
@@ -588,7 +591,7 @@ impl PeerSession {
                 && let Some(Ok(_)) = reply.clone().post(&connection).now_or_never()
             {
                 fetches_in_flight.fetch_sub(1, Ordering::Relaxed);
-                return pending_response.dismiss();
+                return pending_response.disarm();
             }
             pending_response.send(StorageResponse::Fetched { request, result });
         };
@@ -675,7 +678,7 @@ impl PeerSession {
         let results = vec![Err(ShardError::UnknownDisk); shards.len()];
         self.pending_verify_requests.insert(
             request_id,
-            PendingVerify {
+            PendingVerifyRequest {
                 results,
                 remaining_count: shards.len(),
             },
@@ -755,10 +758,10 @@ fn required_buffer_bytes(fetch: &FetchRequest) -> usize {
 }
 
 async fn wait_for_buffer_lease(
-    lease: &mut Option<BufferLeaseFuture>,
+    pending_lease: &mut Option<BufferLeaseFuture>,
 ) -> Result<Buffer, LeaseError> {
-    match lease {
-        Some(lease) => lease.await,
+    match pending_lease {
+        Some(lease_future) => lease_future.await,
         None => std::future::pending().await,
     }
 }

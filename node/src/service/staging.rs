@@ -35,7 +35,7 @@ impl StagingMemory {
 
     /// Reserves up to `max_slots` slots, and at least one unless `max_slots` is zero. Returns
     /// `None` if no slot is free.
-    pub(super) fn reserve(&self, max_slots: u16) -> Option<SlotReservation> {
+    pub(super) fn reserve_slots(&self, max_slots: u16) -> Option<SlotReservation> {
         let mut slot_count = 0;
         let result = self.free_slot_count.fetch_update(
             Ordering::AcqRel,

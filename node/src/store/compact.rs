@@ -104,10 +104,10 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             }
             self.request_overdue_checkpoint();
             let victims = self.select_victims();
-            for header in victims {
-                if let Err(error) = self.compact_segment(&header) {
+            for victim_header in victims {
+                if let Err(error) = self.compact_segment(&victim_header) {
                     tracing::debug!(
-                        segment = header.number,
+                        segment = victim_header.number,
                         %error,
                         "failed to compact a segment; will retry"
                     );
@@ -215,20 +215,20 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         Ok(())
     }
 
-    /// Moves `live_records` to the end of the log. Also writes `tombstones`, and a tombstone for
+    /// Moves `live_record_locations` to the end of the log. Also writes `tombstones`, and a tombstone for
     /// each moved record's old copy. After an error, `tombstones` holds those that were not
     /// written.
     fn evacuate_segment(
         &mut self,
         header: &SegmentHeader,
-        live_records: Vec<(ShardKey, IndexRow)>,
+        live_record_locations: Vec<(ShardKey, IndexRow)>,
         tombstones: &mut Vec<Tombstone>,
     ) -> Result<(), ShardError> {
-        let mut live_records = live_records.into_iter().peekable();
-        while live_records.peek().is_some() {
+        let mut live_record_locations = live_record_locations.into_iter().peekable();
+        while live_record_locations.peek().is_some() {
             let mut move_batch = MoveBatch::default();
             let mut batch_bytes = 0;
-            while let Some((key, row)) = live_records.next_if(|(_, row)| {
+            while let Some((key, row)) = live_record_locations.next_if(|(_, row)| {
                 let next_record_bytes = record_bytes(row.payload_bytes as usize) as u32;
                 batch_bytes == 0
                     || batch_bytes + next_record_bytes <= self.shared.space.move_batch_bytes()

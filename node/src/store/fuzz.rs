@@ -136,8 +136,8 @@ fn assert_header_round_trips(header: &ShardHeader, bytes: &[u8]) {
 pub fn scan(bytes: &[u8]) -> bool {
     let build_segment_contents = |digest_source: Option<DigestSource>| {
         let mut segment_contents = vec![0; FIRST_RECORD_OFFSET as usize];
-        for input in bytes.chunks(INPUT_BYTES_PER_BLOCK).take(SEGMENT_BLOCKS_MAX) {
-            let mut block = input.to_vec();
+        for block_input in bytes.chunks(INPUT_BYTES_PER_BLOCK).take(SEGMENT_BLOCKS_MAX) {
+            let mut block = block_input.to_vec();
             block.resize(BLOCK_BYTES, 0);
             segment_contents.extend(digest_source.map_or(block.clone(), |digest_source| {
                 with_valid_checksums(&block, digest_source)
@@ -281,8 +281,8 @@ enum DigestSource {
 fn with_valid_checksums(bytes: &[u8], digest_source: DigestSource) -> Vec<u8> {
     let mut record = with_valid_block_crcs(bytes, &[0, STAMP_BYTES]);
     if record.get(64..72) == Some(b"10-4gone") {
-        let tombstone_count = record.get(74..76).map_or(0, |count| {
-            usize::from(count[0]) | usize::from(count[1]) << 8
+        let tombstone_count = record.get(74..76).map_or(0, |count_bytes| {
+            usize::from(count_bytes[0]) | usize::from(count_bytes[1]) << 8
         });
         let crc = record
             .get(BLOCK_TABLE_OFFSET..BLOCK_TABLE_OFFSET + tombstone_count * 56)
@@ -360,12 +360,17 @@ mod tests {
     /// Builds a shard record of the minimum size, with a payload filled with `fill_byte`.
     fn shard_record(shard_index: usize, fill_byte: u8, sequence_number: u64) -> Vec<u8> {
         let payload = vec![fill_byte; SHARD_BYTES_MIN];
-        let checksums = tenfour_erasure::block_sums(&payload);
+        let block_checksums = tenfour_erasure::block_sums(&payload);
         let (shard_index, payload_bytes) = (
             ShardIndex::new(shard_index).unwrap(),
             SHARD_BYTES_MIN as u32,
         );
-        let digest = shard_digest(test_stripe_id(), shard_index, payload_bytes, &checksums);
+        let digest = shard_digest(
+            test_stripe_id(),
+            shard_index,
+            payload_bytes,
+            &block_checksums,
+        );
         let header = ShardHeader {
             stripe: test_stripe_id(),
             index: shard_index,
@@ -375,7 +380,7 @@ mod tests {
             digest,
         };
         let mut record = vec![0; payload_offset_bytes(SHARD_BYTES_MIN)];
-        assert!(header.write(&checksums, crc64, &mut record));
+        assert!(header.write(&block_checksums, crc64, &mut record));
         record.extend(payload);
         with_stamp(record, sequence_number)
     }
@@ -411,9 +416,9 @@ mod tests {
     #[test]
     fn superblock_corpus_passes() {
         let superblock_for = |disk_id| Superblock {
-            cluster: ClusterId([9; 16]),
+            cluster_id: ClusterId([9; 16]),
             disk_id: DiskId(disk_id),
-            node: NodeId(3),
+            node_id: NodeId(3),
             disk_generation: 0xfeed,
             segment_bytes: 64 << 20,
         };
@@ -457,11 +462,11 @@ mod tests {
             offset: 8192,
             next_sequence: 78,
         };
-        let encode_checkpoint_marker = |headers_below_order, gap| {
+        let encode_checkpoint_marker = |checkpointed_generation_limit, gap| {
             CheckpointMarker {
                 disk_generation: 9,
                 position,
-                headers_below_order,
+                checkpointed_generation_limit,
                 gap,
             }
             .to_bytes()

@@ -51,7 +51,7 @@ impl<F> GenerationJournal<F> {
         disk: &D,
         disk_generation: u64,
     ) -> io::Result<Option<Self>> {
-        match try_read(disk, disk_generation) {
+        match try_read_journal(disk, disk_generation) {
             Err(error) if is_out_of_descriptors(&error) => Err(error),
             result => Ok(result.unwrap_or(None)),
         }
@@ -107,12 +107,12 @@ impl<F> GenerationJournal<F> {
         }
         let first_entry_in_block = ring_index / HEADERS_PER_BLOCK * HEADERS_PER_BLOCK;
         let mut block = AlignedBuffer::zeroed(BLOCK_BYTES);
-        for (bytes, entry) in block
+        for (entry_bytes, entry) in block
             .chunks_exact_mut(HEADER_BYTES)
             .zip(self.ring.iter().skip(first_entry_in_block))
         {
-            if let Some(entry) = entry {
-                bytes.copy_from_slice(&entry.to_bytes());
+            if let Some(header) = entry {
+                entry_bytes.copy_from_slice(&header.to_bytes());
             }
         }
         for copy_index in 0..RING_COPY_COUNT {
@@ -172,12 +172,12 @@ fn remove_journal<D: Disk>(disk: &D) -> io::Result<()> {
     disk.flush_dir()
 }
 
-fn try_read<D: Disk>(
+fn try_read_journal<D: Disk>(
     disk: &D,
     disk_generation: u64,
 ) -> io::Result<Option<GenerationJournal<D::File>>> {
     let (file, mut engine) = (disk.open(FILE_NAME)?, disk.new_engine()?);
-    let mut read_copy = |copy_index: usize| {
+    let mut read_ring_copy = |copy_index: usize| {
         let mut ring_buffer = AlignedBuffer::zeroed(RING_BYTES);
         read_one_range(
             &mut engine,
@@ -187,14 +187,14 @@ fn try_read<D: Disk>(
         )
         .map(|()| ring_buffer)
     };
-    let ring_copies = [read_copy(0), read_copy(1)];
+    let ring_copies = [read_ring_copy(0), read_ring_copy(1)];
     let mut ring = Vec::with_capacity(RING_ENTRIES);
     for entry_offset in (0..RING_BYTES).step_by(HEADER_BYTES) {
         let valid_entries = ring_copies.iter().flatten().filter_map(|ring_copy| {
-            let bytes = ring_copy.get(entry_offset..entry_offset + HEADER_BYTES)?;
-            let header = SegmentHeader::from_bytes(bytes)
+            let entry_bytes = ring_copy.get(entry_offset..entry_offset + HEADER_BYTES)?;
+            let header = SegmentHeader::from_bytes(entry_bytes)
                 .filter(|header| header.disk_generation == disk_generation);
-            (header.is_some() || bytes.iter().all(|byte| *byte == 0)).then_some(header)
+            (header.is_some() || entry_bytes.iter().all(|byte| *byte == 0)).then_some(header)
         });
         // If the two copies differ, a write was interrupted, so take the newer entry.
         let newest_entry = valid_entries.max_by_key(|header| header.map(|header| header.order));

@@ -143,7 +143,7 @@ impl<D: Disk> MaintenanceWorker<D> {
         loop {
             state.mark_unzeroed_space_not_ready();
             let zero_ahead_bytes = state.zero_ahead_bytes();
-            let urgent_task = next_zeroing_task(&state.active_head, zero_ahead_bytes / 2);
+            let urgent_zeroing_task = next_zeroing_task(&state.active_head, zero_ahead_bytes / 2);
             let is_index_broken = self.shared.index.is_broken();
             let is_checkpoint_pending = state.pending_checkpoint.is_some()
                 && !state.is_checkpoint_blocked
@@ -152,7 +152,7 @@ impl<D: Disk> MaintenanceWorker<D> {
                 return MaintenanceTask::Stop;
             }
             if !state.is_stopping {
-                if let Some(task) = urgent_task {
+                if let Some(task) = urgent_zeroing_task {
                     return task;
                 }
                 let needs_next_segment = state
@@ -171,16 +171,16 @@ impl<D: Disk> MaintenanceWorker<D> {
                     && !state.is_appending
                     && self.rebuild_limiter.can_start(Instant::now())
                 {
-                    state.is_rebuilding = true;
+                    state.is_replacing_index = true;
                     return MaintenanceTask::RebuildIndex;
                 }
             }
             if is_checkpoint_pending && let Some(frozen_rows) = state.pending_checkpoint.take() {
                 return MaintenanceTask::Checkpoint(frozen_rows);
             }
-            let background_task = next_zeroing_task(&state.active_head, zero_ahead_bytes)
+            let background_zeroing_task = next_zeroing_task(&state.active_head, zero_ahead_bytes)
                 .or_else(|| next_zeroing_task(&state.next_head, zero_ahead_bytes / 2));
-            if let Some(task) = background_task {
+            if let Some(task) = background_zeroing_task {
                 return task;
             }
             // Run the periodic check on schedule, no matter how often the thread is woken in
@@ -270,7 +270,7 @@ impl<D: Disk> MaintenanceWorker<D> {
 
     fn rebuild_index(&mut self) -> io::Result<()> {
         let result = self.rebuild_limiter.try_start_rebuild(&self.shared);
-        self.shared.space.lock().is_rebuilding = false;
+        self.shared.space.lock().is_replacing_index = false;
         (self.index_failing_since, self.last_check_at) = (None, Instant::now());
         result.map_err(|error| {
             io::Error::other(format!("failed to rebuild the shard index: {error}"))
@@ -316,7 +316,7 @@ impl<D: Disk> MaintenanceWorker<D> {
         } else {
             Err(ErrorKind::Unsupported.into())
         };
-        let is_allocated_unwritten = allocate_result.is_ok();
+        let used_fallocate = allocate_result.is_ok();
         let write_result = match allocate_result {
             Err(error) if error.kind() == ErrorKind::Unsupported => {
                 write_zeroes(&mut self.engine, file, &self.zero_buffer, start, end)
@@ -330,7 +330,7 @@ impl<D: Disk> MaintenanceWorker<D> {
             Err(error) => return Err(error),
         };
         let mut state = self.shared.space.lock();
-        state.has_unzeroed_space |= is_allocated_unwritten;
+        state.has_unzeroed_space |= used_fallocate;
         let SpaceState {
             active_head,
             next_head,
@@ -384,11 +384,12 @@ impl<D: Disk> MaintenanceWorker<D> {
                 return Ok(());
             }
             // Prefer a segment that has not been truncated, since its blocks are still allocated.
-            let is_truncated = |number: &u32| state.truncated_segments.contains(number);
+            let is_truncated =
+                |segment_number: &u32| state.truncated_segments.contains(segment_number);
             let recycled_segment_number =
                 recyclable_segments.iter().copied().min_by_key(is_truncated);
             let unused_segment_number = (0..)
-                .find(|number| !state.segments.contains_key(number))
+                .find(|segment_number| !state.segments.contains_key(segment_number))
                 .unwrap_or(u32::MAX);
             (
                 recycled_segment_number,
@@ -423,9 +424,9 @@ impl<D: Disk> MaintenanceWorker<D> {
         match result {
             Ok(head) => self.publish_segment(header, head, free_segment_count - 1),
             Err(error) if is_no_space(&error) => {
-                let name = segment_file_name(segment_number);
-                if recycled_segment_number.is_none() && shared.disk.list()?.contains(&name) {
-                    shared.disk.remove(&name)?;
+                let file_name = segment_file_name(segment_number);
+                if recycled_segment_number.is_none() && shared.disk.list()?.contains(&file_name) {
+                    shared.disk.remove(&file_name)?;
                 }
                 self.mark_full(may_use_spare_segments);
             }
@@ -466,15 +467,15 @@ impl<D: Disk> MaintenanceWorker<D> {
 
     fn create_segment(&mut self, header: &SegmentHeader) -> io::Result<WriteHead<D::File>> {
         let shared = &self.shared;
-        let name = segment_file_name(header.number);
-        let file = shared.disk.create(&name)?;
+        let file_name = segment_file_name(header.number);
+        let file = shared.disk.create(&file_name)?;
         header.write(&mut self.engine, &file)?;
         if !is_planted(Bug::DirectoryNotFsynced)
             && let Err(error) = shared.disk.flush_dir()
         {
             // Remove the file, or the retry would fail to create it.
             if is_out_of_descriptors(&error) {
-                shared.disk.remove(&name)?;
+                shared.disk.remove(&file_name)?;
             }
             return Err(error);
         }

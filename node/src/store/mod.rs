@@ -57,7 +57,7 @@ pub use progress::ScanProgress;
 pub use reader::{FetchCallback, FetchRange, FetchedBlocks, VerifyCallback, fetch_buffer_bytes};
 pub use record::{RecordMemory, ShardKey, VerifiedRecord};
 pub use segment::{FIRST_RECORD_OFFSET, SegmentHeader, segment_file_name};
-pub use shared::OnPoison;
+pub use shared::PoisonCallback;
 pub use superblock::{SUPERBLOCK_FILE_NAME, Superblock, read_superblock_from_dir};
 pub(crate) use topology::TOPOLOGY_BYTES_MAX;
 pub use topology::read_topology_from_dir;
@@ -141,13 +141,13 @@ impl<M: RecordMemory> DiskStore<M> {
     pub fn create<D: Disk>(
         disk: D,
         settings: DiskSettings,
-        on_poison: OnPoison,
+        on_poison: PoisonCallback,
     ) -> Result<Self, OpenError> {
         check_settings(&settings)?;
         let superblock = Superblock {
-            cluster: settings.cluster,
+            cluster_id: settings.cluster,
             disk_id: settings.disk_id,
-            node: settings.node,
+            node_id: settings.node,
             disk_generation: rand::random(),
             segment_bytes: settings.segment_bytes,
         };
@@ -167,7 +167,7 @@ impl<M: RecordMemory> DiskStore<M> {
     pub fn open<D: Disk>(
         disk: D,
         settings: DiskSettings,
-        on_poison: OnPoison,
+        on_poison: PoisonCallback,
     ) -> Result<Self, OpenError> {
         Self::open_with_progress(
             disk,
@@ -184,7 +184,7 @@ impl<M: RecordMemory> DiskStore<M> {
     pub fn open_with_progress<D: Disk>(
         disk: D,
         settings: DiskSettings,
-        on_poison: OnPoison,
+        on_poison: PoisonCallback,
         progress: &ScanProgress,
         foreground_segments_max: usize,
     ) -> Result<Self, OpenError> {
@@ -205,7 +205,7 @@ impl<M: RecordMemory> DiskStore<M> {
         disk: D,
         superblock_file: superblock::OpenSuperblock<D::File>,
         settings: DiskSettings,
-        on_poison: OnPoison,
+        on_poison: PoisonCallback,
         progress: &ScanProgress,
         foreground_segments_max: usize,
     ) -> Result<Self, OpenError> {
@@ -244,7 +244,7 @@ impl<M: RecordMemory> DiskStore<M> {
             tombstone_lock: RwLock::new(()),
             topology,
         };
-        let maintenance = MaintenanceWorker::new(Arc::clone(&shared))?;
+        let maintenance_worker = MaintenanceWorker::new(Arc::clone(&shared))?;
         let compactor = Compactor::new(Arc::clone(&shared), Arc::clone(&append_queue))?;
         let appender = Appender::new(Arc::clone(&shared), append_queue, torn_record_offsets)?;
         let new_reader = |queue: &Arc<JobQueue<ReadJob<M>>>| {
@@ -272,7 +272,7 @@ impl<M: RecordMemory> DiskStore<M> {
         threads.maintenance = Some(spawn_storage_thread(
             "zero",
             health,
-            move || maintenance.run(),
+            move || maintenance_worker.run(),
             panic_handler_for("zero"),
         )?);
         threads.appender = Some(spawn_storage_thread(
@@ -336,8 +336,8 @@ impl<M: RecordMemory> DiskStore<M> {
             .health()
             .request_count
             .fetch_add(1, Ordering::Relaxed);
-        let rejection = self.write_rejection_error(record.header().disk);
-        if let Some(error) = rejection {
+        let rejection_error = self.write_rejection_error(record.header().disk);
+        if let Some(error) = rejection_error {
             return callback(StoreOutcome {
                 buffer: record.into_memory(),
                 result: Err(error),

@@ -35,7 +35,7 @@ impl OfflineDiskStore {
         let superblock = read_superblock_from_dir(dir)?.ok_or(OpenError::Missing)?;
         let disk = RealDisk::open(dir)?;
         let superblock_file =
-            superblock::open(&disk, (cluster, superblock.node, superblock.disk_id))?;
+            superblock::open(&disk, (cluster, superblock.node_id, superblock.disk_id))?;
         // The capacity is irrelevant, since nothing is appended.
         let run_recovery = || {
             recover_disk(
@@ -61,7 +61,7 @@ impl OfflineDiskStore {
             .lock()
             .segments
             .iter()
-            .map(|(number, segment)| (*number, segment.header))
+            .map(|(segment_number, segment)| (*segment_number, segment.header))
             .collect();
         Ok(Self {
             disk,

@@ -211,12 +211,13 @@ fn load_checkpointed_headers<D: Disk>(
     index: &Index,
 ) -> Result<BTreeMap<u32, SegmentHeader>, OpenError> {
     let checkpoint_load_result = index.load_checkpoint_marker().and_then(|checkpoint| {
-        let headers_below_order = checkpoint.and_then(|checkpoint| checkpoint.headers_below_order);
-        headers_below_order
-            .map(|order| Ok((order, index.segment_summaries()?)))
+        let checkpointed_generation_limit =
+            checkpoint.and_then(|checkpoint| checkpoint.checkpointed_generation_limit);
+        checkpointed_generation_limit
+            .map(|generation_limit| Ok((generation_limit, index.segment_summaries()?)))
             .transpose()
     });
-    let (headers_below_order, summaries) = match checkpoint_load_result {
+    let (checkpointed_generation_limit, segment_summaries) = match checkpoint_load_result {
         Ok(Some(checkpoint_data)) => checkpoint_data,
         Err(error) if is_out_of_descriptors(&error) => return Err(error.into()),
         // If the index is unreadable, replay will rebuild it.
@@ -224,7 +225,7 @@ fn load_checkpointed_headers<D: Disk>(
     };
     let journal = GenerationJournal::read(disk, superblock.disk_generation)?;
     let Some(possibly_reused_segments) =
-        journal.and_then(|journal| journal.segments_since(headers_below_order))
+        journal.and_then(|journal| journal.segments_since(checkpointed_generation_limit))
     else {
         tracing::warn!(
             "cannot tell which segments were reused since the last checkpoint; reading all \
@@ -236,15 +237,15 @@ fn load_checkpointed_headers<D: Disk>(
         (header.disk_generation, header.segment_bytes)
             == (superblock.disk_generation, superblock.segment_bytes)
     };
-    let headers = summaries
+    let headers = segment_summaries
         .into_iter()
         .filter_map(|(number, summary)| Some((number, summary.header?)));
-    let is_trusted = |(number, header): &(u32, SegmentHeader)| {
+    let is_header_current = |(number, header): &(u32, SegmentHeader)| {
         header.number == *number
             && matches_superblock(header)
             && !possibly_reused_segments.contains(number)
     };
-    Ok(headers.filter(is_trusted).collect())
+    Ok(headers.filter(is_header_current).collect())
 }
 
 /// Reads the given segments' headers. Returns an error if all of them are unreadable, or more than

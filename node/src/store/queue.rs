@@ -147,12 +147,12 @@ impl<T> JobQueue<T> {
     pub(super) fn is_sibling_busy(&self, window: Duration) -> bool {
         self.sibling_queue
             .as_ref()
-            .is_some_and(|sibling_queue| sibling_queue.was_busy_within(window))
+            .is_some_and(|sibling_queue| sibling_queue.had_foreground_job_within(window))
     }
 
     /// Returns whether this queue has a waiting foreground job or took one within the last
     /// `window`.
-    fn was_busy_within(&self, window: Duration) -> bool {
+    fn had_foreground_job_within(&self, window: Duration) -> bool {
         let state = self.state.lock();
         !state.foreground_jobs.is_empty()
             || state
@@ -233,11 +233,11 @@ mod tests {
         let hour = Duration::from_secs(3600);
         push_jobs(60, 0);
         assert!(
-            !queue.was_busy_within(hour),
+            !queue.had_foreground_job_within(hour),
             "background jobs must not make the queue count as busy"
         );
         push_jobs(0, 40);
-        assert!(queue.was_busy_within(Duration::ZERO));
+        assert!(queue.had_foreground_job_within(Duration::ZERO));
         let started_at = Instant::now();
         assert_eq!(
             (
@@ -261,7 +261,10 @@ mod tests {
             assert!(take_batch_and_count(started_at + 2 * BUSY_WINDOW).1 > 0);
         }
         assert_eq!(queue.drain().len(), 1);
-        assert!(queue.was_busy_within(hour) && !queue.was_busy_within(Duration::ZERO));
+        assert!(
+            queue.had_foreground_job_within(hour)
+                && !queue.had_foreground_job_within(Duration::ZERO)
+        );
     }
 
     #[test]

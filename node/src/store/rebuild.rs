@@ -134,7 +134,7 @@ impl<F> SpaceAccounting<F> {
     /// index is then not replaced until [`Self::end_append`] is called.
     pub(super) fn try_start_append(&self) -> bool {
         let mut state = self.lock();
-        state.is_appending = !state.is_rebuilding;
+        state.is_appending = !state.is_replacing_index;
         state.is_appending
     }
 

@@ -276,18 +276,18 @@ pub fn encode_tombstones(tombstones: &[Tombstone]) -> AlignedBuffer {
         .iter()
         .flat_map(|tombstone| tombstone.to_bytes())
         .collect();
-    let mut header_data = Vec::with_capacity(64);
-    header_data.extend_from_slice(&TOMBSTONE_MAGIC);
-    header_data.extend_from_slice(&TOMBSTONE_FORMAT_VERSION.to_le_bytes());
-    header_data.extend_from_slice(&(tombstones.len() as u16).to_le_bytes());
-    header_data.extend_from_slice(&[0, 0, 0, 0, 0xff, 0, 0, 0, 0, 0, 0, 0]);
-    header_data.extend_from_slice(&crc64(&encoded_entries).to_le_bytes());
-    header_data.extend_from_slice(&[0; 24]);
-    header_data.extend_from_slice(&crc64(&header_data).to_le_bytes());
+    let mut header_bytes = Vec::with_capacity(64);
+    header_bytes.extend_from_slice(&TOMBSTONE_MAGIC);
+    header_bytes.extend_from_slice(&TOMBSTONE_FORMAT_VERSION.to_le_bytes());
+    header_bytes.extend_from_slice(&(tombstones.len() as u16).to_le_bytes());
+    header_bytes.extend_from_slice(&[0, 0, 0, 0, 0xff, 0, 0, 0, 0, 0, 0, 0]);
+    header_bytes.extend_from_slice(&crc64(&encoded_entries).to_le_bytes());
+    header_bytes.extend_from_slice(&[0; 24]);
+    header_bytes.extend_from_slice(&crc64(&header_bytes).to_le_bytes());
     for (dest, byte) in block
         .iter_mut()
         .skip(TOMBSTONE_HEADER_RANGE.start)
-        .zip(header_data.into_iter().chain(encoded_entries))
+        .zip(header_bytes.into_iter().chain(encoded_entries))
     {
         *dest = byte;
     }
@@ -296,11 +296,11 @@ pub fn encode_tombstones(tombstones: &[Tombstone]) -> AlignedBuffer {
 
 /// Decodes a tombstone record. Returns `None` if `record` is not a valid tombstone record.
 pub fn decode_tombstones(record: &[u8]) -> Option<Vec<Tombstone>> {
-    let (header_data, crc) = record.get(TOMBSTONE_HEADER_RANGE)?.split_at_checked(56)?;
-    if crc64(header_data).to_le_bytes() != crc {
+    let (header_bytes, header_crc) = record.get(TOMBSTONE_HEADER_RANGE)?.split_at_checked(56)?;
+    if crc64(header_bytes).to_le_bytes() != header_crc {
         return None;
     }
-    let mut reader = FieldReader(header_data);
+    let mut reader = FieldReader(header_bytes);
     let magic: [u8; 8] = reader.read_array()?;
     let format_version = u16::from_le_bytes(reader.read_array()?);
     let entry_count = usize::from(u16::from_le_bytes(reader.read_array()?));

@@ -20,7 +20,7 @@ pub(super) struct RedoChanges {
     /// one.
     pub(super) added_row: Option<(ShardKey, IndexRow)>,
     /// The row of the older copy that the record supersedes.
-    replaced_row: Option<IndexRow>,
+    superseded_row: Option<IndexRow>,
     /// The shard's existing index row, if it points to this record or a later copy.
     pub(super) already_indexed_row: Option<(ShardKey, IndexRow)>,
     /// The rows of the copies that the record's tombstones delete.
@@ -52,7 +52,7 @@ impl RedoChanges {
                         changes.already_indexed_row = Some((key, indexed_row));
                     }
                     older_row => {
-                        (changes.added_row, changes.replaced_row) = (Some((key, row)), older_row);
+                        (changes.added_row, changes.superseded_row) = (Some((key, row)), older_row);
                     }
                 }
             }
@@ -80,12 +80,12 @@ impl RedoChanges {
     pub(super) fn apply<F>(self, index: &Index, state: &mut SpaceState<F>, segment_number: u32) {
         let Self {
             added_row,
-            replaced_row,
+            superseded_row,
             tombstoned_rows,
             tombstoned_generation_ids,
             ..
         } = self;
-        replaced_row
+        superseded_row
             .iter()
             .chain(tombstoned_rows.values())
             .for_each(|row| state.update_live_stats(row, false));

@@ -60,9 +60,11 @@ impl SegmentTruncator {
         let free_since_by_generation = std::mem::take(&mut self.0);
         for (i, (segment_number, generation_id)) in free_segments.into_iter().enumerate() {
             let free_since = free_since_by_generation.get(&generation_id).copied();
-            self.0.extend(free_since.map(|time| (generation_id, time)));
+            self.0
+                .extend(free_since.map(|free_since| (generation_id, free_since)));
             let should_truncate = i >= retained_count
-                && free_since.is_some_and(|time| time.elapsed() >= TRUNCATE_DELAY.scaled());
+                && free_since
+                    .is_some_and(|free_since| free_since.elapsed() >= TRUNCATE_DELAY.scaled());
             if free_since.is_some() && !should_truncate || started_at.elapsed() > PASS_DURATION_MAX
             {
                 continue;

@@ -148,17 +148,22 @@ impl<'a, D: Disk> LogReplay<'a, D> {
                 }
             }
         }
-        let headers_below_order = checkpoint_marker.and_then(|marker| marker.headers_below_order);
+        let checkpointed_generation_limit =
+            checkpoint_marker.and_then(|marker| marker.checkpointed_generation_limit);
         let mut state = SpaceState::new(segments, start_position.next_sequence);
-        (state.dirty_segments, state.includes_headers_in_checkpoints) =
-            (segments_without_summary, headers_below_order.is_some());
+        (state.dirty_segments, state.includes_headers_in_checkpoints) = (
+            segments_without_summary,
+            checkpointed_generation_limit.is_some(),
+        );
         let gap = checkpoint_marker.and_then(|marker| marker.gap);
         (state.gap, state.checkpointed_gap) = (gap, gap);
         // Skip the `order` values that the checkpoint already covers. On a full disk, some of those
         // values may belong to generations that were never created. If a new generation used such a
         // value, the next startup would wrongly assume that the checkpoint holds that generation's
         // header.
-        state.next_order = state.next_order.max(headers_below_order.unwrap_or(0));
+        state.next_order = state
+            .next_order
+            .max(checkpointed_generation_limit.unwrap_or(0));
         Ok(Self {
             disk,
             engine: disk.new_engine()?,
@@ -441,7 +446,7 @@ mod tests {
         let index = Index::open(&dir.path().join("index"), 1).unwrap().unwrap();
         let make_checkpoint_meta = || CheckpointMeta {
             segment_summaries: Vec::new(),
-            headers_below_order: Some(9),
+            checkpointed_generation_limit: Some(9),
             gap: None,
         };
         index

@@ -146,7 +146,7 @@ impl<'a, E: IoEngine> SegmentScanner<'a, E> {
         let tombstones = decode_tombstones(first_block);
         let shard_header = ShardHeader::read(first_block, crc64)
             .ok()
-            .filter(|shard| shard.read_block_crcs(first_block).is_ok());
+            .filter(|header| header.read_block_crcs(first_block).is_ok());
         let is_in_order = self.last_sequence.map_or(
             stamp.sequence_number >= self.segment_header.min_sequence,
             |previous_sequence| stamp.sequence_number > previous_sequence,
@@ -194,13 +194,13 @@ impl<'a, E: IoEngine> SegmentScanner<'a, E> {
     /// Returns whether a shard's payload matches its checksums, or `None` if the payload is
     /// unreadable.
     fn verify_payload(&mut self, shard_header: &ShardHeader, offset: u32) -> Option<bool> {
-        let record = self.read_range(offset, shard_header.record_bytes() as u32)?;
+        let encoded_record = self.read_range(offset, shard_header.record_bytes() as u32)?;
         let payload_bytes = shard_header.payload_bytes as usize;
         let payload_offset = payload_offset_bytes(payload_bytes);
         Some(
             match (
-                shard_header.read_block_crcs(record),
-                record.get(payload_offset..payload_offset + payload_bytes),
+                shard_header.read_block_crcs(encoded_record),
+                encoded_record.get(payload_offset..payload_offset + payload_bytes),
             ) {
                 (Ok(block_checksums), Some(payload)) => {
                     verify_blocks(payload, 0, &block_checksums).is_ok()

@@ -22,7 +22,7 @@ use tenfour_types::DiskId;
 use tenfour_types::shard_service::ShardError;
 
 /// Called once, from a storage thread, when a disk is poisoned.
-pub type OnPoison = Arc<dyn Fn(DiskId) + Send + Sync>;
+pub type PoisonCallback = Arc<dyn Fn(DiskId) + Send + Sync>;
 
 pub(super) struct SharedDiskState<D: Disk> {
     pub(super) disk: D,
@@ -42,13 +42,13 @@ pub(super) struct DiskHealth {
     pub(super) timers: DiskTimers,
     /// Set by the first failure and never cleared, so a poisoned disk always has a reason.
     poison_reason: OnceLock<String>,
-    on_poison: OnPoison,
+    on_poison: PoisonCallback,
     /// Number of shard write and read requests since the disk was opened.
     pub(super) request_count: AtomicU64,
 }
 
 impl DiskHealth {
-    pub(super) fn new(disk_id: DiskId, dir: PathBuf, on_poison: OnPoison) -> Self {
+    pub(super) fn new(disk_id: DiskId, dir: PathBuf, on_poison: PoisonCallback) -> Self {
         let (flush_count, request_count) = (AtomicU64::new(0), AtomicU64::new(0));
         let (timers, poison_reason) = (DiskTimers::default(), OnceLock::new());
         Self {
@@ -126,7 +126,7 @@ impl<D: Disk> SharedDiskState<D> {
     pub(super) fn update_creatable_segment_count(&self) -> io::Result<()> {
         let free_bytes = self.disk.free_bytes()?;
         let segment_bytes = u64::from(self.space.segment_bytes);
-        let index_bytes = self.index.disk_bytes();
+        let index_bytes = self.index.rows_disk_bytes();
         // While the index is closed or being rebuilt, it takes less disk space than it will once
         // complete.
         let is_index_incomplete =
@@ -144,9 +144,9 @@ impl<D: Disk> SharedDiskState<D> {
         // Reserve the index's size once more. The index grows with the data, and temporarily needs
         // twice its size while it merges its files.
         let mut reserved_bytes = segment_bytes + index_bytes.max(expected_index_bytes);
-        for open_segment in [&state.active_head, &state.next_head].into_iter().flatten() {
-            reserved_bytes += u64::from(open_segment.limit_offset)
-                .saturating_sub(self.disk.length(&open_segment.file)?);
+        for write_head in [&state.active_head, &state.next_head].into_iter().flatten() {
+            reserved_bytes += u64::from(write_head.limit_offset)
+                .saturating_sub(self.disk.length(&write_head.file)?);
         }
         state.creatable_segment_count =
             free_bytes.saturating_sub(reserved_bytes) / segment_bytes.max(1);
@@ -222,19 +222,24 @@ impl<D: Disk> SharedDiskState<D> {
     /// Like `locate`, but trusts the index even while it is being rebuilt. `NotFound` then does not
     /// prove that the shard is absent.
     pub(super) fn locate_ignoring_rebuild(&self, key: &ShardKey) -> Result<IndexRow, ShardError> {
-        let row = self
+        let lookup_result = self
             .health
             .timers
             .index_lookups
             .measure(|| self.index.get(key));
-        let row = row
+        let lookup_result = lookup_result
             .map_err(|error| self.handle_index_error(&error))?
             .ok_or(ShardError::NotFound)?;
-        match self.space.lock().segments.get(&row.segment_number) {
-            Some(segment) if row.sequence < segment.header.min_sequence => {
+        match self
+            .space
+            .lock()
+            .segments
+            .get(&lookup_result.segment_number)
+        {
+            Some(segment) if lookup_result.sequence < segment.header.min_sequence => {
                 Err(ShardError::NotFound)
             }
-            Some(_) => Ok(row),
+            Some(_) => Ok(lookup_result),
             None => Err(ShardError::Damaged),
         }
     }

@@ -32,10 +32,10 @@ const CRC_OFFSET: usize = 56;
 /// Contents of a superblock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Superblock {
-    pub cluster: ClusterId,
+    pub cluster_id: ClusterId,
     pub disk_id: DiskId,
     /// The node on which the disk was created.
-    pub node: NodeId,
+    pub node_id: NodeId,
     /// A random id that is chosen when the disk is created and never changes. The disk's segment
     /// headers and shard index record the same id, which ties them to this disk.
     pub disk_generation: u64,
@@ -58,9 +58,9 @@ impl Superblock {
         body.extend_from_slice(&MAGIC);
         body.extend_from_slice(&FORMAT_VERSION.to_le_bytes());
         body.extend_from_slice(&[0; 6]);
-        body.extend_from_slice(&self.cluster.0);
+        body.extend_from_slice(&self.cluster_id.0);
         body.extend_from_slice(&self.disk_id.0.to_le_bytes());
-        body.extend_from_slice(&self.node.0.to_le_bytes());
+        body.extend_from_slice(&self.node_id.0.to_le_bytes());
         body.extend_from_slice(&self.disk_generation.to_le_bytes());
         body.extend_from_slice(&self.segment_bytes.to_le_bytes());
         body.extend_from_slice(&[0; 4]);
@@ -82,21 +82,21 @@ impl Superblock {
         let mut reader = FieldReader(body);
         let mut parse_fields = || {
             reader.read_array::<8>()?;
-            let version = u16::from_le_bytes(reader.read_array()?);
+            let format_version = u16::from_le_bytes(reader.read_array()?);
             reader.read_array::<6>()?;
             let superblock = Self {
-                cluster: ClusterId(reader.read_array()?),
+                cluster_id: ClusterId(reader.read_array()?),
                 disk_id: DiskId(u32::from_le_bytes(reader.read_array()?)),
-                node: NodeId(u32::from_le_bytes(reader.read_array()?)),
+                node_id: NodeId(u32::from_le_bytes(reader.read_array()?)),
                 disk_generation: u64::from_le_bytes(reader.read_array()?),
                 segment_bytes: u32::from_le_bytes(reader.read_array()?),
             };
-            Some((version, superblock))
+            Some((format_version, superblock))
         };
         match parse_fields() {
             Some((FORMAT_VERSION, superblock)) => Ok(Some(superblock)),
-            Some((version, _)) => Err(OpenError::UnsupportedVersion {
-                found: version,
+            Some((format_version, _)) => Err(OpenError::UnsupportedVersion {
+                found: format_version,
                 newest_supported: FORMAT_VERSION,
             }),
             None => Ok(None),
@@ -169,18 +169,18 @@ pub(super) fn open<D: Disk>(
     };
     disk.lock(&file).map_err(|_| OpenError::InUse)?;
     let superblock = read_first_valid_copy(disk, &file)?.ok_or(OpenError::SuperblockDamaged)?;
-    let (cluster, node, disk_id) = expected_ids;
-    if superblock.cluster != cluster {
+    let (cluster_id, node_id, disk_id) = expected_ids;
+    if superblock.cluster_id != cluster_id {
         return Err(OpenError::WrongCluster {
-            found: superblock.cluster,
-            expected: cluster,
+            found: superblock.cluster_id,
+            expected: cluster_id,
         });
     }
-    if (superblock.node, superblock.disk_id) != (node, disk_id) {
-        let actual_ids = (superblock.node, superblock.disk_id);
+    if (superblock.node_id, superblock.disk_id) != (node_id, disk_id) {
+        let actual_ids = (superblock.node_id, superblock.disk_id);
         return Err(OpenError::WrongDisk {
             found: actual_ids,
-            expected: (node, disk_id),
+            expected: (node_id, disk_id),
         });
     }
     Ok(OpenSuperblock {

@@ -22,11 +22,11 @@ const MAGIC: [u8; 8] = *b"10-4topo";
 /// Maximum file size; far more than the addresses of the largest cluster need.
 pub(crate) const TOPOLOGY_BYTES_MAX: usize = 16 << 20;
 
-/// Returns the topology stored in `dir`, if `dir` is a disk of `cluster`. Blocks on disk I/O.
-pub fn read_topology_from_dir(dir: &Path, cluster: ClusterId) -> Option<Topology> {
+/// Returns the topology stored in `dir`, if `dir` is a disk of `cluster_id`. Blocks on disk I/O.
+pub fn read_topology_from_dir(dir: &Path, cluster_id: ClusterId) -> Option<Topology> {
     read_superblock_from_dir(dir)
         .ok()?
-        .filter(|superblock| superblock.cluster == cluster)?;
+        .filter(|superblock| superblock.cluster_id == cluster_id)?;
     read(&RealDisk::open_buffered(dir).ok()?)
 }
 

@@ -37,13 +37,13 @@ enum ModelStep {
     /// Inverts 16 bytes of an index file. The disk is open during the corruption if `is_disk_open`
     /// is set.
     CorruptIndex {
-        file_choice: usize,
+        file_index: usize,
         offset: u64,
         is_disk_open: bool,
     },
     /// A power cut while shard writes are in flight. Each unflushed block may or may not survive.
     PowerCut {
-        in_flight_shards: Vec<u64>,
+        in_flight_shard_numbers: Vec<u64>,
         seed: u64,
         use_stale_index: bool,
     },
@@ -176,19 +176,19 @@ impl ModelTest {
                 self.disk_store = self.open_store();
             }
             ModelStep::CorruptIndex {
-                file_choice,
+                file_index,
                 offset,
                 is_disk_open,
-            } => self.corrupt_index(*file_choice, *offset, *is_disk_open),
+            } => self.corrupt_index(*file_index, *offset, *is_disk_open),
             ModelStep::PowerCut {
-                in_flight_shards,
+                in_flight_shard_numbers,
                 seed,
                 use_stale_index,
-            } => self.cut_power(in_flight_shards, *seed, *use_stale_index),
+            } => self.cut_power(in_flight_shard_numbers, *seed, *use_stale_index),
         }
     }
 
-    fn corrupt_index(&mut self, file_choice: usize, offset: u64, is_disk_open: bool) {
+    fn corrupt_index(&mut self, file_index: usize, offset: u64, is_disk_open: bool) {
         self.disk_store = None;
         let index_dir = self.fixture.index_dir();
         // Ignore errors: the flush fails if the index still has undetected damage from an earlier
@@ -203,7 +203,7 @@ impl ModelTest {
             .into_iter()
             .filter(|path| file_length(path) > 0)
             .collect();
-        let path = &files[file_choice % files.len()];
+        let path = &files[file_index % files.len()];
         flip_bytes(path, offset % file_length(path));
         self.disk_store = store_opened_before_damage.or_else(|| self.open_store());
     }
@@ -219,12 +219,12 @@ impl ModelTest {
         self.saved_index_copy_dir = Some(copy_path);
     }
 
-    fn cut_power(&mut self, in_flight_shards: &[u64], seed: u64, use_stale_index: bool) {
+    fn cut_power(&mut self, in_flight_shard_numbers: &[u64], seed: u64, use_stale_index: bool) {
         self.fixture.disk.set_faults(Faults {
             flush_delay: Duration::from_micros(seed % 3 * 300),
             ..Faults::default()
         });
-        let pending_writes = self.start_shard_writes(in_flight_shards);
+        let pending_writes = self.start_shard_writes(in_flight_shard_numbers);
         std::thread::sleep(Duration::from_micros(seed % 7 * 100));
         for (shard_number, result_receiver) in &pending_writes {
             let is_acknowledged = result_receiver.try_recv() == Ok(Ok(()));
@@ -324,9 +324,9 @@ fn step_strategy() -> impl Strategy<Value = ModelStep> {
         5 => shard_numbers_strategy().prop_map(ModelStep::Store),
         2 => shard_numbers_strategy().prop_map(ModelStep::Delete),
         1 => any::<bool>().prop_map(|keep_index| ModelStep::Reopen { keep_index }),
-        1 => (any::<usize>(), any::<u64>(), any::<bool>()).prop_map(|(file, offset, open)| ModelStep::CorruptIndex { file_choice: file, offset, is_disk_open: open }),
+        1 => (any::<usize>(), any::<u64>(), any::<bool>()).prop_map(|(file, offset, open)| ModelStep::CorruptIndex { file_index: file, offset, is_disk_open: open }),
         2 => (shard_numbers_strategy(), any::<u64>(), any::<bool>())
-            .prop_map(|(in_flight, seed, stale_index)| ModelStep::PowerCut { in_flight_shards: in_flight, seed, use_stale_index: stale_index }),
+            .prop_map(|(in_flight, seed, stale_index)| ModelStep::PowerCut { in_flight_shard_numbers: in_flight, seed, use_stale_index: stale_index }),
     ]
 }
 

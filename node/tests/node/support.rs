@@ -269,8 +269,8 @@ impl DiskFixture {
             .dir
             .path()
             .join(format!("index-{}", self.power_cut_count));
-        if let Some(source) = index_source_dir {
-            copy_dir(source, &index_dir);
+        if let Some(source_dir) = index_source_dir {
+            copy_dir(source_dir, &index_dir);
         }
         self.disk = self.disk.after_power_cut(seed, &index_dir);
     }

@@ -26,7 +26,7 @@ pub(super) trait BrokerProtocol: Sync {
     fn connect(&self) -> impl Future<Output = io::Result<Self::Connection>> + Send;
 
     /// Waits until any throttling that the broker has requested is over.
-    fn wait_until_ready(&self) -> impl Future<Output = ()> + Send {
+    fn wait_while_throttled(&self) -> impl Future<Output = ()> + Send {
         async {}
     }
 
@@ -68,7 +68,7 @@ impl<P: BrokerProtocol> ConnectionPool<P> {
                 .acquire()
                 .await
                 .map_err(SendError::new)?;
-            self.protocol.wait_until_ready().await;
+            self.protocol.wait_while_throttled().await;
             Ok(permit)
         };
         let wait_timeout_error = |_| {

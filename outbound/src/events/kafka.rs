@@ -74,7 +74,7 @@ impl KafkaProducer {
         let time_since_epoch = SystemTime::now()
             .duration_since(SystemTime::UNIX_EPOCH)
             .unwrap_or_default();
-        let batch = wire::encode_record_batch(
+        let record_batch = wire::encode_record_batch(
             message_key.as_bytes(),
             message,
             i64::try_from(time_since_epoch.as_millis()).unwrap_or(0),
@@ -84,7 +84,7 @@ impl KafkaProducer {
         let request = wire::encode_produce_request(
             &self.topic,
             partition_id,
-            &batch,
+            &record_batch,
             SEND_TIMEOUT.scaled() * 4 / 5,
         );
         leader_pool.send(&request).await
@@ -199,7 +199,7 @@ impl BrokerProtocol for Broker {
         BrokerConnection::open(&self.address).await
     }
 
-    async fn wait_until_ready(&self) {
+    async fn wait_while_throttled(&self) {
         let deadline = *self.throttled_until.lock();
         if deadline > Instant::now() {
             sleep_until(deadline).await;

@@ -51,12 +51,12 @@ pub enum EventTarget {
         subject: String,
         /// Whether to wait for JetStream to acknowledge each message. Requires a JetStream stream
         /// that stores the subject's messages.
-        jetstream: bool,
+        uses_jetstream: bool,
     },
     /// Produces one Kafka record per event.
     Kafka {
         /// Bootstrap brokers, as `HOST:PORT`.
-        brokers: Vec<String>,
+        bootstrap_brokers: Vec<String>,
         topic: String,
     },
 }
@@ -96,7 +96,7 @@ pub enum EventsConfigError {
     #[error(
         "events: the token for {0:?} contains characters that are not allowed in an HTTP header"
     )]
-    Token(String),
+    InvalidToken(String),
 }
 
 /// Why a message was not delivered.
@@ -115,7 +115,7 @@ impl SendError {
         }
     }
 
-    fn rejection(error: impl fmt::Display) -> Self {
+    fn new_rejection(error: impl fmt::Display) -> Self {
         Self {
             is_rejection: true,
             ..Self::new(error)
@@ -162,13 +162,16 @@ impl EventTargets {
                 EventTarget::Nats {
                     address,
                     subject,
-                    jetstream,
+                    uses_jetstream,
                 } => TargetSender::Nats(ConnectionPool::new(NatsPublisher::new(
-                    address, subject, jetstream,
+                    address,
+                    subject,
+                    uses_jetstream,
                 ))),
-                EventTarget::Kafka { brokers, topic } => {
-                    TargetSender::Kafka(KafkaProducer::new(brokers, topic))
-                }
+                EventTarget::Kafka {
+                    bootstrap_brokers,
+                    topic,
+                } => TargetSender::Kafka(KafkaProducer::new(bootstrap_brokers, topic)),
             };
             if targets
                 .insert(name.clone(), (target.kind(), sender))
@@ -189,21 +192,21 @@ impl EventTargets {
     }
 
     /// Returns the targets' ARNs, which notification rules use to refer to them.
-    pub fn arns(&self) -> Vec<String> {
+    pub fn target_arns(&self) -> Vec<String> {
         let targets = self.targets.iter();
         targets
             .map(|(name, (kind, _))| format!("arn:tenfour:sqs::{name}:{kind}"))
             .collect()
     }
 
-    pub fn has_target(&self, name: &str) -> bool {
-        self.targets.contains_key(name)
+    pub fn has_target(&self, target_name: &str) -> bool {
+        self.targets.contains_key(target_name)
     }
 
     /// Whether there is a target of this name and kind.
-    pub fn has_target_of_kind(&self, name: &str, kind: &str) -> bool {
+    pub fn has_target_of_kind(&self, target_name: &str, kind: &str) -> bool {
         self.targets
-            .get(name)
+            .get(target_name)
             .is_some_and(|(target_kind, _)| *target_kind == kind)
     }
 

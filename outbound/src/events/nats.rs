@@ -323,8 +323,9 @@ impl NatsConnection {
                         "NATS: {}",
                         line.trim_start_matches("-ERR").trim().trim_matches('\'')
                     );
-                    let is_denied = error.to_lowercase().contains("permissions violation");
-                    return if is_denied {
+                    let is_permission_denied =
+                        error.to_lowercase().contains("permissions violation");
+                    return if is_permission_denied {
                         Ok(ServerResponse::PermissionDenied(error))
                     } else {
                         Err(io::Error::other(error))

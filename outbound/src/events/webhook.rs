@@ -34,7 +34,7 @@ impl Webhook {
             url: parsed_url.ok_or_else(|| EventsConfigError::InvalidUrl(url.to_owned()))?,
             authorization_header: authorization_header
                 .transpose()
-                .map_err(|_| EventsConfigError::Token(url.to_owned()))?,
+                .map_err(|_| EventsConfigError::InvalidToken(url.to_owned()))?,
             http_client: OnceLock::new(),
         })
     }
@@ -74,7 +74,7 @@ impl Webhook {
             StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_EARLY | StatusCode::TOO_MANY_REQUESTS => {
                 Err(SendError::new(reason))
             }
-            _ if status.is_client_error() => Err(SendError::rejection(reason)),
+            _ if status.is_client_error() => Err(SendError::new_rejection(reason)),
             _ => Err(SendError::new(reason)),
         }
     }

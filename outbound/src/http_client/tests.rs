@@ -24,7 +24,7 @@ fn client_with_env(options: HttpClientOptions<'_>, env_vars: &[(&str, &str)]) ->
 
 /// Binds a listener for a mock proxy or server. Returns the listener and its URL, which includes a
 /// password.
-async fn bind_mock_proxy() -> (TcpListener, String) {
+async fn bind_mock_listener() -> (TcpListener, String) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://user:secret@{}", listener.local_addr().unwrap());
     (listener, url)
@@ -65,13 +65,13 @@ async fn https_is_tunnelled_and_verified_end_to_end() {
     let ca_file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&ca_file, certified_key.cert.pem()).unwrap();
     let private_key = PrivatePkcs8KeyDer::from(certified_key.signing_key.serialize_der());
-    let config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
+    let tls_config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_no_client_auth()
         .with_single_cert(vec![certified_key.cert.der().clone()], private_key.into());
-    let acceptor = TlsAcceptor::from(Arc::new(config.unwrap()));
-    let (proxy_listener, proxy_url) = bind_mock_proxy().await;
+    let acceptor = TlsAcceptor::from(Arc::new(tls_config.unwrap()));
+    let (proxy_listener, proxy_url) = bind_mock_listener().await;
     let client = client_with_env(
         HttpClientOptions {
             ca_file: Some(ca_file.path()),
@@ -118,7 +118,7 @@ async fn https_is_tunnelled_and_verified_end_to_end() {
 
 #[tokio::test]
 async fn http_is_forwarded_with_an_absolute_url() {
-    let (proxy_listener, proxy_url) = bind_mock_proxy().await;
+    let (proxy_listener, proxy_url) = bind_mock_listener().await;
     let client = client_with_env(HttpClientOptions::default(), &[("http_proxy", &proxy_url)]);
     let (request_head, status) = tokio::join!(
         serve_one_request(&proxy_listener, "204 No Content"),
@@ -134,11 +134,12 @@ async fn http_is_forwarded_with_an_absolute_url() {
 
 #[tokio::test]
 async fn loopback_bypasses_the_proxy_and_gets_no_credentials() {
-    let ((_proxy, proxy_url), (server, _)) = (bind_mock_proxy().await, bind_mock_proxy().await);
+    let ((_proxy, proxy_url), (server_listener, _)) =
+        (bind_mock_listener().await, bind_mock_listener().await);
     let client = client_with_env(HttpClientOptions::default(), &[("HTTP_PROXY", &proxy_url)]);
-    let server_url = format!("http://{}/a", server.local_addr().unwrap());
+    let server_url = format!("http://{}/a", server_listener.local_addr().unwrap());
     let (request_head, status) = tokio::join!(
-        serve_one_request(&server, "204 No Content"),
+        serve_one_request(&server_listener, "204 No Content"),
         get_status(&client, &server_url)
     );
     assert_eq!(status.unwrap(), 204);
@@ -150,9 +151,9 @@ async fn loopback_bypasses_the_proxy_and_gets_no_credentials() {
 
 #[tokio::test]
 async fn tunnel_is_requested_to_pinned_address() {
-    let ((proxy_listener, proxy_url), (server, _)) =
-        (bind_mock_proxy().await, bind_mock_proxy().await);
-    let server_address = server.local_addr().unwrap();
+    let ((proxy_listener, proxy_url), (server_listener, _)) =
+        (bind_mock_listener().await, bind_mock_listener().await);
+    let server_address = server_listener.local_addr().unwrap();
     let options = HttpClientOptions {
         pinned_addresses: Some(vec![server_address]),
         ..HttpClientOptions::default()
@@ -178,7 +179,7 @@ async fn tunnel_is_requested_to_pinned_address() {
 
 #[tokio::test]
 async fn proxy_errors_name_the_proxy_without_its_password() {
-    let (proxy_listener, proxy_url) = bind_mock_proxy().await;
+    let (proxy_listener, proxy_url) = bind_mock_listener().await;
     let proxy_address = proxy_listener.local_addr().unwrap().to_string();
     let denied_client =
         client_with_env(HttpClientOptions::default(), &[("HTTPS_PROXY", &proxy_url)]);
@@ -204,7 +205,7 @@ async fn proxy_errors_name_the_proxy_without_its_password() {
 
 /// This test opens no connection.
 #[test]
-fn no_proxy_entries_and_local_hosts_are_not_proxied() {
+fn excluded_and_local_hosts_bypass_the_proxy() {
     let is_proxied = |no_proxy: &str, host: &str| {
         let proxy_matcher = build_proxy_matcher(|name| match name {
             "HTTPS_PROXY" => Some("proxy.invalid:3128".to_owned()),

@@ -39,10 +39,12 @@ fn any_disk() -> impl Strategy<Value = Disk> {
 }
 
 fn any_slot() -> impl Strategy<Value = Slot> {
-    (0..300_u32, prop::collection::vec(0..300_u32, 0..2)).prop_map(|(disk_id, sources)| Slot {
-        disk: DiskId(disk_id),
-        sources: sources.into_iter().map(DiskId).collect(),
-    })
+    (0..300_u32, prop::collection::vec(0..300_u32, 0..2)).prop_map(
+        |(disk_id, previous_disk_ids)| Slot {
+            disk: DiskId(disk_id),
+            sources: previous_disk_ids.into_iter().map(DiskId).collect(),
+        },
+    )
 }
 
 fn any_placement_group() -> impl Strategy<Value = PlacementGroup> {
@@ -95,10 +97,10 @@ fn any_modified_map(old_map: ClusterMap) -> impl Strategy<Value = ClusterMap> {
                     epoch: Epoch(old_map.epoch.0 + 1),
                     ..old_map.clone()
                 };
-                for (id, node) in node_changes {
+                for (node_id, node) in node_changes {
                     match node {
-                        Some(node) => new_map.nodes.insert(id, node),
-                        None => new_map.nodes.remove(&id),
+                        Some(node) => new_map.nodes.insert(node_id, node),
+                        None => new_map.nodes.remove(&node_id),
                     };
                 }
                 if !new_map.groups.is_empty() {

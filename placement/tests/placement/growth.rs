@@ -11,17 +11,17 @@ use tenfour_types::{DiskId, Epoch, NodeId, Shape};
 
 const SHARDS_PER_STRIPE: usize = 14;
 
-fn add_node(map: &mut ClusterMap, id: u32, rack_number: u32, state: DiskState) {
+fn add_node(map: &mut ClusterMap, node_id: u32, rack_number: u32, state: DiskState) {
     let node = Node {
         endpoints: Vec::new(),
         rack: format!("rack{rack_number}"),
         state: NodeState::Up,
     };
-    map.nodes.insert(NodeId(id), node);
+    map.nodes.insert(NodeId(node_id), node);
     map.disks.insert(
-        DiskId(id),
+        DiskId(node_id),
         Disk {
-            node: NodeId(id),
+            node: NodeId(node_id),
             weight: 1000,
             state,
         },
@@ -65,12 +65,12 @@ fn slots_per_disk(map: &ClusterMap) -> BTreeMap<DiskId, usize> {
 /// next. Returns the number of moved slots and the number of batches.
 fn rebalance_in_batches(
     map: &mut ClusterMap,
-    max_concurrent: usize,
+    max_concurrent_moves: usize,
     may_reduce_tolerance: bool,
 ) -> (usize, usize) {
     let (mut move_count, mut batch_count) = (0, 0);
     loop {
-        let pending_moves = next_moves(map, max_concurrent);
+        let pending_moves = next_moves(map, max_concurrent_moves);
         if pending_moves.next.is_empty() {
             assert_eq!(
                 pending_moves.unstarted_count, 0,
@@ -79,7 +79,7 @@ fn rebalance_in_batches(
             return (move_count, batch_count);
         }
         assert!(
-            pending_moves.next.len() < max_concurrent + SHARDS_PER_STRIPE,
+            pending_moves.next.len() < max_concurrent_moves + SHARDS_PER_STRIPE,
             "a batch of {} moves exceeds the concurrency limit",
             pending_moves.next.len()
         );
@@ -91,9 +91,9 @@ fn rebalance_in_batches(
                     && slot.sources.is_empty()
                     && map.accepts_substitute_shards(slot_move.to_disk)
             );
-            let slot = slot.moved_to(slot_move.to_disk, map);
-            assert_eq!(slot.sources, [slot_move.from]);
-            map.groups[slot_move.group_id.0 as usize].slots[slot_move.index.get()] = slot;
+            let moved_slot = slot.moved_to(slot_move.to_disk, map);
+            assert_eq!(moved_slot.sources, [slot_move.from]);
+            map.groups[slot_move.group_id.0 as usize].slots[slot_move.index.get()] = moved_slot;
         }
         assert!(
             may_reduce_tolerance || min_group_tolerance(map) >= tolerance_before,
@@ -171,13 +171,13 @@ fn drain_moves_few_slots_other_than_those_of_the_drained_node() {
             "one of {node_count} nodes in {rack_count} racks, {max_concurrent} slots at once"
         );
         let mut map = make_map(node_count, rack_count);
-        let slot_count = slots_per_disk(&map)[&DiskId(3)];
+        let drained_slot_count = slots_per_disk(&map)[&DiskId(3)];
         map.disks
             .get_mut(&DiskId(3))
             .expect("the disk should be in the map")
             .state = DiskState::Draining;
         let (move_count, _) = rebalance_in_batches(&mut map, max_concurrent, node_count < 15);
-        assert_near_minimum(move_count, slot_count, &label);
+        assert_near_minimum(move_count, drained_slot_count, &label);
         assert_eq!(slots_per_disk(&map)[&DiskId(3)], 0, "{label}");
     }
 }
@@ -208,9 +208,9 @@ fn moving_slots_count_against_the_limit_and_are_not_moved_again() {
     add_node(&mut map, 14, 0, DiskState::Up);
     let first_batch = next_moves(&map, 30).next;
     for slot_move in &first_batch {
-        let slot = map.groups[slot_move.group_id.0 as usize].slots[slot_move.index.get()]
+        let moved_slot = map.groups[slot_move.group_id.0 as usize].slots[slot_move.index.get()]
             .moved_to(slot_move.to_disk, &map);
-        map.groups[slot_move.group_id.0 as usize].slots[slot_move.index.get()] = slot;
+        map.groups[slot_move.group_id.0 as usize].slots[slot_move.index.get()] = moved_slot;
     }
     assert_eq!(next_moves(&map, first_batch.len()).next, []);
     let moving_slots: BTreeSet<_> = first_batch
@@ -232,7 +232,7 @@ fn stuck_slots_do_not_block_other_moves() {
     for group in map.groups.iter_mut().take(max_concurrent) {
         group.slots[0].sources = vec![group.slots[1].disk];
     }
-    let stuck_count = map.moving_slot_count();
+    let stuck_slot_count = map.moving_slot_count();
     (14..16).for_each(|node_id| add_node(&mut map, node_id, 0, DiskState::Up));
     assert_eq!(next_moves(&map, max_concurrent).next, []);
     for _ in 0..100 {
@@ -241,15 +241,15 @@ fn stuck_slots_do_not_block_other_moves() {
                 slot_move.to_disk >= DiskId(14),
                 "move to a disk that already has many incoming slots: {slot_move:?}"
             );
-            let slot = map.groups[slot_move.group_id.0 as usize].slots[slot_move.index.get()]
+            let moved_slot = map.groups[slot_move.group_id.0 as usize].slots[slot_move.index.get()]
                 .moved_to(slot_move.to_disk, &map);
-            map.groups[slot_move.group_id.0 as usize].slots[slot_move.index.get()] = slot;
+            map.groups[slot_move.group_id.0 as usize].slots[slot_move.index.get()] = moved_slot;
         }
     }
-    let extra_count = map.moving_slot_count() - stuck_count;
+    let extra_move_count = map.moving_slot_count() - stuck_slot_count;
     assert!(
-        (2..max_concurrent / 2).contains(&extra_count),
-        "{extra_count} moving slots in addition to the stuck ones"
+        (2..max_concurrent / 2).contains(&extra_move_count),
+        "{extra_move_count} moving slots in addition to the stuck ones"
     );
 }
 
@@ -294,14 +294,14 @@ fn node_loss_moves_only_lost_slots() {
                 .expect("the disk should be in the map")
                 .state = DiskState::Draining;
         }
-        let slot_count = slots_per_disk(&map)[&DiskId(3)];
+        let lost_slot_count = slots_per_disk(&map)[&DiskId(3)];
         map.nodes
             .get_mut(&NodeId(3))
             .expect("the node should be in the map")
             .state = NodeState::Out;
         let reassigned_groups = reassign_lost_slots(&map.groups, &map);
         let moves = moves_between(&map.groups, &reassigned_groups);
-        assert_eq!(moves.len(), slot_count, "{node_count} nodes");
+        assert_eq!(moves.len(), lost_slot_count, "{node_count} nodes");
         assert!(moves.iter().all(|slot_move| slot_move.from == DiskId(3)
             && map.accepts_substitute_shards(slot_move.to_disk)));
         map.groups = reassigned_groups;
@@ -312,8 +312,8 @@ fn node_loss_moves_only_lost_slots() {
         if draining_disk_id.is_none() {
             let (move_count, _) = rebalance_in_batches(&mut map, 100, false);
             assert!(
-                move_count * 10 <= slot_count * 3,
-                "{node_count} nodes: {move_count} further moves after {slot_count} slots were lost"
+                move_count * 10 <= lost_slot_count * 3,
+                "{node_count} nodes: {move_count} further moves after {lost_slot_count} slots were lost"
             );
         }
     }

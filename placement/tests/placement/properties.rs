@@ -32,19 +32,19 @@ fn build_cluster(disk_counts: &[u32], rack_count: u32) -> ClusterMap {
     map
 }
 
-fn add_node(map: &mut ClusterMap, id: u32, rack: &str, disk_count: u32) {
+fn add_node(map: &mut ClusterMap, node_id: u32, rack: &str, disk_count: u32) {
     let node = Node {
         endpoints: Vec::new(),
         rack: rack.to_owned(),
         state: NodeState::Up,
     };
-    map.nodes.insert(NodeId(id), node);
+    map.nodes.insert(NodeId(node_id), node);
     for _ in 0..disk_count {
         let disk_id = DiskId(map.disks.len() as u32);
         map.disks.insert(
             disk_id,
             Disk {
-                node: NodeId(id),
+                node: NodeId(node_id),
                 weight: 1000,
                 state: DiskState::Up,
             },
@@ -107,7 +107,7 @@ fn max_imbalance(map: &ClusterMap, groups: &[PlacementGroup]) -> f64 {
     let total_slot_count = (groups.len() * SHARDS_PER_STRIPE) as f64;
     slots_per_disk(map, groups)
         .iter()
-        .map(|(id, &slot_count)| (&map.disks[id], slot_count as f64))
+        .map(|(disk_id, &slot_count)| (&map.disks[disk_id], slot_count as f64))
         .filter(|(disk, _)| is_eligible(disk))
         .map(|(disk, slot_count)| {
             let expected_slot_count = total_slot_count * f64::from(disk.weight) / total_weight;
@@ -234,8 +234,8 @@ fn plans_and_rebalances_a_thousand_disks() {
 #[test]
 fn slot_counts_are_proportional_to_disk_weights() {
     let mut map = build_cluster(&[4; 25], 5);
-    for (id, disk) in &mut map.disks {
-        disk.weight = [1000, 2000, 4000, 3700][(id.0 % 4) as usize];
+    for (disk_id, disk) in &mut map.disks {
+        disk.weight = [1000, 2000, 4000, 3700][(disk_id.0 % 4) as usize];
     }
     let groups = plan(&map, default_group_count(map.disks.len()));
     let imbalance = max_imbalance(&map, &groups);
@@ -266,8 +266,8 @@ fn each_disk_shares_groups_with_most_other_disks() {
         "equal weights: {}",
         min_disks_sharing_a_group(&map)
     );
-    for (id, disk) in &mut map.disks {
-        disk.weight = 1000 + 17 * id.0;
+    for (disk_id, disk) in &mut map.disks {
+        disk.weight = 1000 + 17 * disk_id.0;
     }
     assert!(
         min_disks_sharing_a_group(&map) > 90,
@@ -284,13 +284,13 @@ fn rebalance_and_check(
     label: &str,
 ) -> (Vec<PlacementGroup>, usize) {
     let new_groups = rebalance(old_groups, map);
-    for (group, replanned_group) in new_groups.iter().zip(plan(map, old_groups.len())) {
-        let (shards_per_node, replanned_shards_per_node) = (
+    for (group, fresh_plan_group) in new_groups.iter().zip(plan(map, old_groups.len())) {
+        let (shards_per_node, fresh_shards_per_node) = (
             shards_per_domain(group_disks(group), |disk| map.node_of(disk)),
-            shards_per_domain(group_disks(&replanned_group), |disk| map.node_of(disk)),
+            shards_per_domain(group_disks(&fresh_plan_group), |disk| map.node_of(disk)),
         );
         assert_eq!(
-            shards_per_node, replanned_shards_per_node,
+            shards_per_node, fresh_shards_per_node,
             "{label}: the spread over nodes differs from a new plan"
         );
         let rack_of_disk = |disk| {
@@ -300,7 +300,7 @@ fn rebalance_and_check(
         };
         assert_eq!(
             shards_per_domain(group_disks(group), rack_of_disk),
-            shards_per_domain(group_disks(&replanned_group), rack_of_disk),
+            shards_per_domain(group_disks(&fresh_plan_group), rack_of_disk),
             "{label}: the spread over racks differs from a new plan"
         );
     }
@@ -493,11 +493,11 @@ fn slot_with_many_previous_disks_is_not_moved_for_balance() {
     let mut groups = plan(&map, 64);
     add_node(&mut map, 20, "rack0", 1);
     let set_previous_disk_count = |groups: &mut Vec<PlacementGroup>, previous_disk_count: u32| {
-        let sources: Vec<DiskId> = (100..100 + previous_disk_count).map(DiskId).collect();
+        let previous_disks: Vec<DiskId> = (100..100 + previous_disk_count).map(DiskId).collect();
         groups
             .iter_mut()
             .flat_map(|group| &mut group.slots)
-            .for_each(|slot| slot.sources.clone_from(&sources));
+            .for_each(|slot| slot.sources.clone_from(&previous_disks));
     };
     set_previous_disk_count(&mut groups, 4);
     assert_eq!(moves_between(&groups, &rebalance(&groups, &map)), []);
@@ -542,9 +542,9 @@ fn default_group_count_is_a_bounded_power_of_two() {
             "{disk_count} disks"
         );
     }
-    let recommended_counts = |level| {
+    let recommended_counts = |feature_level| {
         [14, 1000, 1200, 2400, usize::MAX]
-            .map(|disk_count| recommended_group_count(disk_count, level))
+            .map(|disk_count| recommended_group_count(disk_count, feature_level))
     };
     assert_eq!(
         recommended_counts(Level(2)),
@@ -612,7 +612,7 @@ fn plan_matches_first_release() {
         if map.nodes.len() == 100 {
             map.disks
                 .iter_mut()
-                .for_each(|(id, disk)| disk.weight += 17 * id.0);
+                .for_each(|(disk_id, disk)| disk.weight += 17 * disk_id.0);
         }
         map.groups = plan(&map, group_count);
         let plan_digest = placement_digest(&map.groups);
@@ -655,7 +655,7 @@ fn healthy_groups_are_chosen_uniformly() {
         .get_mut(&NodeId(7))
         .expect("the node should be in the map")
         .state = NodeState::Down;
-    let mut counts_by_group = BTreeMap::new();
+    let mut pick_counts_by_group = BTreeMap::new();
     for seed in 0..6400 {
         let group_id = map
             .choose_placement_group(seed)
@@ -666,20 +666,20 @@ fn healthy_groups_are_chosen_uniformly() {
                 .iter()
                 .all(|slot| slot.disk != DiskId(7))
         );
-        *counts_by_group.entry(group_id).or_insert(0) += 1;
+        *pick_counts_by_group.entry(group_id).or_insert(0) += 1;
     }
     assert_eq!(
-        counts_by_group.len(),
+        pick_counts_by_group.len(),
         map.healthy_group_count(),
         "every healthy group must be chosen"
     );
-    let expected_count_per_group = 6400 / counts_by_group.len();
+    let expected_count_per_group = 6400 / pick_counts_by_group.len();
     assert!(
-        counts_by_group
+        pick_counts_by_group
             .values()
             .all(|&count| count > expected_count_per_group / 2
                 && count < expected_count_per_group * 2),
-        "{counts_by_group:?}"
+        "{pick_counts_by_group:?}"
     );
 }
 
@@ -773,17 +773,17 @@ fn substitutes_spread_evenly_with_four_of_fourteen_nodes_down() {
             .expect("the node should be in the map")
             .state = NodeState::Down;
     }
-    for group_number in 0..128 {
-        let placement_group = map.groups[group_number as usize].clone();
+    for group_index in 0..128 {
+        let placement_group = map.groups[group_index as usize].clone();
         let absent_shards: Vec<ShardIndex> = ShardIndex::all()
             .filter(|&index| !map.is_usable(placement_group.slot(index).disk))
             .collect();
         let substitutes = substitutes_for_group(
             &map,
-            PlacementGroupId(group_number),
+            PlacementGroupId(group_index),
             &absent_shards,
             &[],
-            u64::from(group_number),
+            u64::from(group_index),
         )
         .expect("ten nodes should still be usable");
         let staying_disks = ShardIndex::all()

@@ -21,7 +21,7 @@ const CACHE_FALLBACK_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of host names in the address cache.
 const CACHE_ENTRIES_MAX: usize = 4096;
 
-static CACHE: Mutex<BTreeMap<String, CacheEntry>> = Mutex::new(BTreeMap::new());
+static ADDRESS_CACHE: Mutex<BTreeMap<String, CacheEntry>> = Mutex::new(BTreeMap::new());
 
 type LookupResult = Result<Vec<IpAddr>, LookupError>;
 
@@ -118,14 +118,14 @@ async fn connect_to_first_reachable<T, F: Future<Output = io::Result<T>>>(
 /// - Any other name is an error. The wildcard would be unsafe here, because the operator may have
 ///   meant the listener to stay local.
 pub fn listen_addresses_for_name(name: &str, addresses: Vec<IpAddr>) -> io::Result<Vec<IpAddr>> {
-    listen_addresses_on_host(
+    listen_addresses_given_hostname(
         &rustix::system::uname().nodename().to_string_lossy(),
         name,
         addresses,
     )
 }
 
-fn listen_addresses_on_host(
+fn listen_addresses_given_hostname(
     local_hostname: &str,
     name: &str,
     addresses: Vec<IpAddr>,
@@ -210,7 +210,7 @@ fn join_or_start_lookup<F: Future<Output = LookupResult> + Send + 'static>(
     name: &str,
     resolver: impl FnOnce(String) -> F,
 ) -> (watch::Receiver<Option<LookupResult>>, Vec<IpAddr>) {
-    let mut cache = CACHE.lock();
+    let mut cache = ADDRESS_CACHE.lock();
     let entry = cache.get(name);
     let cached_addresses = entry
         .map(|entry| entry.cached_addresses.clone())
@@ -237,7 +237,7 @@ fn join_or_start_lookup<F: Future<Output = LookupResult> + Send + 'static>(
     let (name, lookup_future) = (name.to_owned(), resolver(name.to_owned()));
     tokio::spawn(async move {
         let result = lookup_future.await;
-        if let (Ok(addresses), Some(entry)) = (&result, CACHE.lock().get_mut(&name)) {
+        if let (Ok(addresses), Some(entry)) = (&result, ADDRESS_CACHE.lock().get_mut(&name)) {
             entry.cached_addresses.clone_from(addresses);
         }
         lookup_tx.send_replace(Some(result));
@@ -315,7 +315,7 @@ mod tests {
         let [loopback, loopback_v6, own_address]: [IpAddr; 3] =
             ["127.0.1.1", "::1", "10.0.0.5"].map(|text| text.parse().unwrap());
         let listen_addresses = |name: &str, addresses: &[IpAddr]| {
-            listen_addresses_on_host("storage-1", name, addresses.to_vec())
+            listen_addresses_given_hostname("storage-1", name, addresses.to_vec())
         };
         assert_eq!(
             listen_addresses("Storage-1.lan", &[loopback]).unwrap(),

@@ -26,7 +26,7 @@
 mod handles;
 
 pub use handles::{DeviceGrant, Grant, ReadGrant, SealedBuffer, Unsealed};
-pub(crate) use handles::{grant_gpu_memory, grant_read, grant_write, random_key};
+pub(crate) use handles::{grant_gpu_memory, grant_read, grant_write, random_key_source};
 
 use super::guard::{DevicePermission, RevocationHandle};
 use crate::config::GRANTS_MAX;
@@ -55,7 +55,7 @@ pub(crate) struct GrantTable {
     state: Mutex<GrantTableState>,
     /// Tells an incoming WRITE to check whether it may continue. Notified when a grant is revoked
     /// during a WRITE, and when the table is closed.
-    pub(crate) revoked_during_write: Notify,
+    pub(crate) write_abort_notify: Notify,
 }
 
 #[derive(Default)]
@@ -66,11 +66,11 @@ struct GrantTableState {
 
 struct GrantEntry {
     address: u64,
-    bytes: u32,
+    size_bytes: u32,
     /// `None` if the grant has no time limit.
     expires_at: Option<Instant>,
     /// Declared before `memory`, so that the peer's access is revoked before the memory is freed.
-    revocation: Option<RevocationHandle>,
+    revocation_handle: Option<RevocationHandle>,
     memory: GrantedMemory,
     /// The peer's encrypted WRITEs to this grant. Their data is decrypted when the grant is sealed.
     encrypted_writes: Vec<EncryptedWrite>,
@@ -92,13 +92,15 @@ impl GrantEntry {
         is_sealing: bool,
     ) -> Result<Option<GrantedMemory>, oneshot::Receiver<Buffer>> {
         let Self {
-            revocation, memory, ..
+            revocation_handle: revocation,
+            memory,
+            ..
         } = self;
-        let Some(revocation) = revocation else {
+        let Some(revocation_handle) = revocation else {
             return Ok(Some(memory));
         };
         let (buffer_tx, buffer_rx) = oneshot::channel();
-        revocation.revoke(Box::new(move || match memory {
+        revocation_handle.revoke(Box::new(move || match memory {
             // The send fails if the caller of `seal` has stopped waiting. The buffer is then
             // dropped, which returns it to its pool.
             GrantedMemory::Writable(buffer) if is_sealing => drop(buffer_tx.send(buffer)),
@@ -133,7 +135,7 @@ enum GrantedMemory {
     /// The peer may READ it.
     Readable(Frozen),
     /// An incoming WRITE has taken the buffer.
-    InUse(NextOwner),
+    WriteInProgress(NextOwner),
     /// GPU memory, which only the RDMA device can access. The entry's revocation handle keeps that
     /// memory registered with the RDMA device.
     Gpu { _keepalive: Option<Keepalive> },
@@ -153,7 +155,7 @@ impl GrantTable {
         self: &Arc<Self>,
         memory: GrantedMemory,
         address: u64,
-        bytes: u32,
+        size_bytes: u32,
         ttl: Duration,
         key_source: GrantKeySource,
     ) -> Result<GrantHandle, (GrantError, GrantedMemory)> {
@@ -172,18 +174,18 @@ impl GrantTable {
                 let candidate_key = assigned_key.unwrap_or_else(rand::random::<u64>);
                 match state.entries_by_key.entry(candidate_key) {
                     MapEntry::Vacant(vacant_entry) => {
-                        let revocation = permission.map(RevocationHandle::new);
+                        let revocation_handle = permission.map(RevocationHandle::new);
                         vacant_entry.insert(GrantEntry {
                             address,
-                            bytes,
+                            size_bytes,
                             expires_at,
-                            revocation,
+                            revocation_handle,
                             memory,
                             encrypted_writes: Vec::new(),
                         });
                         let remote = Remote {
                             address,
-                            bytes,
+                            bytes: size_bytes,
                             key: candidate_key,
                         };
                         return Ok(GrantHandle {
@@ -215,18 +217,21 @@ impl GrantTable {
         self: &Arc<Self>,
         key: u64,
         address: u64,
-        bytes: u32,
+        byte_count: u32,
     ) -> Result<IncomingWrite, OperationError> {
         let mut state = self.state.lock();
-        let entry = state.check_access(key, address, bytes)?;
+        let entry = state.check_access(key, address, byte_count)?;
         let grant_pool_offset = (entry.address - ADDRESS_BASE) as usize;
-        match std::mem::replace(&mut entry.memory, GrantedMemory::InUse(NextOwner::Grant)) {
+        match std::mem::replace(
+            &mut entry.memory,
+            GrantedMemory::WriteInProgress(NextOwner::Grant),
+        ) {
             GrantedMemory::Writable(buffer) => {
                 let offset_in_buffer =
                     grant_pool_offset - buffer.pool_offset() + (address - entry.address) as usize;
                 let (buffer, range) = (
                     Some(buffer),
-                    offset_in_buffer..offset_in_buffer + bytes as usize,
+                    offset_in_buffer..offset_in_buffer + byte_count as usize,
                 );
                 Ok(IncomingWrite {
                     table: self.clone(),
@@ -248,16 +253,16 @@ impl GrantTable {
         &self,
         key: u64,
         address: u64,
-        bytes: u32,
+        byte_count: u32,
     ) -> Result<Frozen, OperationError> {
         let mut state = self.state.lock();
-        let entry = state.check_access(key, address, bytes)?;
+        let entry = state.check_access(key, address, byte_count)?;
         let GrantedMemory::Readable(source) = &entry.memory else {
             return Err(OperationError::RemoteAccess);
         };
         let offset_in_grant = (address - entry.address) as usize;
         source
-            .slice(offset_in_grant..offset_in_grant + bytes as usize)
+            .slice(offset_in_grant..offset_in_grant + byte_count as usize)
             .ok_or(OperationError::RemoteAccess)
     }
 
@@ -274,7 +279,7 @@ impl GrantTable {
         };
         let offset = write_notice.address.checked_sub(entry.address);
         let offset = offset
-            .filter(|offset| offset + u64::from(write_notice.bytes) <= u64::from(entry.bytes));
+            .filter(|offset| offset + u64::from(write_notice.bytes) <= u64::from(entry.size_bytes));
         let offset = offset.filter(|_| entry.encrypted_writes.len() < ENCRYPTED_WRITES_MAX);
         let offset = offset.ok_or(OperationError::RemoteOperation)? as usize;
         entry
@@ -286,7 +291,7 @@ impl GrantTable {
     /// Rejects all further accesses by the peer. The grants' owners keep their memory.
     pub(crate) fn close(&self) {
         self.state.lock().is_closed = true;
-        self.revoked_during_write.notify_waiters();
+        self.write_abort_notify.notify_waiters();
     }
 
     /// Invalidates the keys of expired grants on the RDMA device. Returns the earliest expiry time
@@ -298,17 +303,17 @@ impl GrantTable {
         let grants_with_expiry = state
             .entries_by_key
             .values()
-            .filter_map(|entry| Some((entry.expires_at?, entry.revocation.as_ref()?)));
+            .filter_map(|entry| Some((entry.expires_at?, entry.revocation_handle.as_ref()?)));
         let (expired_grants, live_grants): (Vec<_>, Vec<_>) = grants_with_expiry
             .filter(|(_, revocation)| revocation.is_active())
             .partition(|(expires_at, _)| *expires_at <= now);
         let next_expiry = live_grants.iter().map(|(expires_at, _)| *expires_at).min();
-        let expired_revocations: Vec<_> = expired_grants
+        let expired_handles: Vec<_> = expired_grants
             .into_iter()
             .map(|(_, revocation)| revocation.clone_handle())
             .collect();
         drop(state);
-        expired_revocations
+        expired_handles
             .iter()
             .for_each(|revocation| revocation.revoke(Box::new(|| {})));
         next_expiry
@@ -319,14 +324,14 @@ impl GrantTable {
     #[cfg(feature = "verbs")]
     pub(crate) fn invalidate_all_device_keys(&self) {
         let state = self.state.lock();
-        let revocations: Vec<_> = state
+        let revocation_handles: Vec<_> = state
             .entries_by_key
             .values()
-            .filter_map(|entry| entry.revocation.as_ref())
+            .filter_map(|entry| entry.revocation_handle.as_ref())
             .map(RevocationHandle::clone_handle)
             .collect();
         drop(state);
-        revocations
+        revocation_handles
             .iter()
             .for_each(|revocation| revocation.revoke(Box::new(|| {})));
     }
@@ -347,7 +352,10 @@ impl GrantTable {
         let MapEntry::Occupied(mut occupied_entry) = state.entries_by_key.entry(key) else {
             return Ok(None);
         };
-        if !matches!(occupied_entry.get().memory, GrantedMemory::InUse(_)) {
+        if !matches!(
+            occupied_entry.get().memory,
+            GrantedMemory::WriteInProgress(_)
+        ) {
             // `reclaim_memory` may have to revoke the key on the device, so unlock the table first.
             let entry = occupied_entry.remove();
             drop(state);
@@ -359,9 +367,9 @@ impl GrantTable {
         } else {
             NextOwner::Pool
         };
-        occupied_entry.get_mut().memory = GrantedMemory::InUse(next_owner);
+        occupied_entry.get_mut().memory = GrantedMemory::WriteInProgress(next_owner);
         drop(state);
-        self.revoked_during_write.notify_waiters();
+        self.write_abort_notify.notify_waiters();
         Err(buffer_rx)
     }
 
@@ -404,14 +412,14 @@ impl GrantTable {
         };
         if matches!(
             occupied_entry.get().memory,
-            GrantedMemory::InUse(NextOwner::Grant)
+            GrantedMemory::WriteInProgress(NextOwner::Grant)
         ) {
             occupied_entry.get_mut().memory = GrantedMemory::Writable(buffer);
             return;
         }
         let entry = occupied_entry.remove();
         drop(state);
-        if let GrantedMemory::InUse(NextOwner::SealCaller(buffer_tx)) = entry.memory {
+        if let GrantedMemory::WriteInProgress(NextOwner::SealCaller(buffer_tx)) = entry.memory {
             // The send fails if the caller of `seal` has stopped waiting. The buffer is then
             // dropped, which returns it to its pool.
             drop(buffer_tx.send(buffer));
@@ -424,7 +432,7 @@ impl GrantTableState {
         &mut self,
         key: u64,
         address: u64,
-        bytes: u32,
+        byte_count: u32,
     ) -> Result<&mut GrantEntry, OperationError> {
         if self.is_closed {
             return Err(OperationError::Flushed);
@@ -437,9 +445,9 @@ impl GrantTableState {
             .checked_sub(entry.address)
             .ok_or(OperationError::RemoteAccess)?;
         let end_offset = offset
-            .checked_add(u64::from(bytes))
+            .checked_add(u64::from(byte_count))
             .ok_or(OperationError::RemoteAccess)?;
-        if end_offset > u64::from(entry.bytes) || entry.has_expired(Instant::now()) {
+        if end_offset > u64::from(entry.size_bytes) || entry.has_expired(Instant::now()) {
             return Err(OperationError::RemoteAccess);
         }
         Ok(entry)
@@ -473,8 +481,10 @@ impl IncomingWrite {
             .get(&self.key)
             .filter(|_| !state.is_closed);
         entry.is_some_and(|entry| {
-            matches!(entry.memory, GrantedMemory::InUse(NextOwner::Grant))
-                && !entry.has_expired(Instant::now())
+            matches!(
+                entry.memory,
+                GrantedMemory::WriteInProgress(NextOwner::Grant)
+            ) && !entry.has_expired(Instant::now())
         })
     }
 }

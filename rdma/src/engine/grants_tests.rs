@@ -19,7 +19,7 @@ fn new_table_with_write_grant(range: Range<usize>) -> (Pool, Arc<GrantTable>, Gr
         pool.try_lease(4096).unwrap(),
         range,
         LONG_TTL,
-        random_key,
+        random_key_source,
     )
     .unwrap();
     (pool, table, grant)
@@ -112,7 +112,7 @@ fn grant_with_unlimited_ttl_never_expires() {
             pool.try_lease(4096).unwrap(),
             0..4096,
             ttl,
-            random_key,
+            random_key_source,
         )
         .unwrap();
         let state = table.state.lock();
@@ -179,7 +179,7 @@ async fn closed_table_rejects_access_and_hands_buffers_back() {
         pool.try_lease(1).unwrap(),
         0..1,
         LONG_TTL,
-        random_key,
+        random_key_source,
     )
     .err()
     .unwrap();
@@ -201,35 +201,41 @@ fn grants_are_capped_and_ranges_checked() {
     let inverted_range = Range { start: 5, end: 4 };
     for range in [0..4097, 4097..4097, inverted_range, usize::MAX..usize::MAX] {
         assert_eq!(
-            grant_read(&table, &source, range, LONG_TTL, random_key).err(),
+            grant_read(&table, &source, range, LONG_TTL, random_key_source).err(),
             Some(GrantError::OutOfRange)
         );
     }
     let grants: Vec<_> = (0..GRANTS_MAX)
-        .map(|_| grant_read(&table, &source, 0..1, LONG_TTL, random_key).unwrap())
+        .map(|_| grant_read(&table, &source, 0..1, LONG_TTL, random_key_source).unwrap())
         .collect();
     assert_eq!(
-        grant_read(&table, &source, 0..1, LONG_TTL, random_key).err(),
+        grant_read(&table, &source, 0..1, LONG_TTL, random_key_source).err(),
         Some(GrantError::TooMany)
     );
     let mut buffer = pool.try_lease(100).unwrap();
     buffer.fill(7);
-    let grant_error = grant_write(&table, buffer, 0..100, LONG_TTL, random_key)
+    let grant_error = grant_write(&table, buffer, 0..100, LONG_TTL, random_key_source)
         .err()
         .unwrap();
     assert_eq!(
         (grant_error.error, &grant_error.buffer[..]),
         (GrantError::TooMany, &[7; 100][..])
     );
-    let grant_error = grant_write(&table, grant_error.buffer, 0..101, LONG_TTL, random_key)
-        .err()
-        .unwrap();
+    let grant_error = grant_write(
+        &table,
+        grant_error.buffer,
+        0..101,
+        LONG_TTL,
+        random_key_source,
+    )
+    .err()
+    .unwrap();
     assert_eq!(
         (grant_error.error, &grant_error.buffer[..]),
         (GrantError::OutOfRange, &[7; 100][..])
     );
     drop(grants);
-    assert!(grant_read(&table, &source, 0..1, LONG_TTL, random_key).is_ok());
+    assert!(grant_read(&table, &source, 0..1, LONG_TTL, random_key_source).is_ok());
 }
 
 proptest! {

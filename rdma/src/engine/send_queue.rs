@@ -110,7 +110,7 @@ impl Default for SendQueue {
 }
 
 impl SendQueue {
-    pub(crate) fn has_capacity(&self, operation_count: u32) -> bool {
+    pub(crate) fn has_space_for(&self, operation_count: u32) -> bool {
         self.free_entry_permits.available_permits() >= operation_count as usize
     }
 
@@ -164,14 +164,14 @@ impl SendQueue {
         if sequence_number > state.last_sequence_number {
             return Err(OperationError::RemoteOperation);
         }
-        while let Some(front) = state.pending_operations.front()
-            && front.sequence_number <= sequence_number
+        while let Some(oldest_entry) = state.pending_operations.front()
+            && oldest_entry.sequence_number <= sequence_number
         {
-            if matches!(front.operation, Operation::Read { .. }) {
+            if matches!(oldest_entry.operation, Operation::Read { .. }) {
                 return Err(OperationError::RemoteOperation);
             }
-            if let Some(front) = state.pending_operations.pop_front() {
-                front.report_success();
+            if let Some(oldest_entry) = state.pending_operations.pop_front() {
+                oldest_entry.report_success();
                 completed_count += 1;
             }
         }

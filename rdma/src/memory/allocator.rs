@@ -6,7 +6,7 @@
 //! therefore never touched, and take no physical memory. The allocator itself only tracks page
 //! numbers, and never accesses the memory.
 //!
-//! Invariant: `runs_by_page` and `runs_by_size` hold the same runs, which are non-empty, disjoint
+//! Invariant: `runs_by_first_page` and `runs_by_size` hold the same runs, which are non-empty, disjoint
 //! and never adjacent.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,7 +18,7 @@ const SCAN_RUNS_MAX: usize = 64;
 #[derive(Debug)]
 pub(crate) struct PageAllocator {
     /// Maps each run's first page to its length in pages.
-    runs_by_page: BTreeMap<u32, u32>,
+    runs_by_first_page: BTreeMap<u32, u32>,
     /// Each run as (length in pages, first page).
     runs_by_size: BTreeSet<(u32, u32)>,
     free_page_count: u32,
@@ -28,7 +28,7 @@ impl PageAllocator {
     /// Creates an allocator with `page_count` free pages.
     pub(crate) fn new(page_count: u32) -> Self {
         let mut allocator = Self {
-            runs_by_page: BTreeMap::new(),
+            runs_by_first_page: BTreeMap::new(),
             runs_by_size: BTreeSet::new(),
             free_page_count: 0,
         };
@@ -54,11 +54,12 @@ impl PageAllocator {
             .range((page_count, 0)..)
             .take(SCAN_RUNS_MAX);
         let (run, start_page) = runs.find_map(|&(run_len, first_page)| {
-            let (start, end_page) = (
+            let (start_page, end_page) = (
                 first_page.max(page_range.start),
                 (first_page + run_len).min(page_range.end),
             );
-            (end_page.saturating_sub(start) >= page_count).then_some(((run_len, first_page), start))
+            (end_page.saturating_sub(start_page) >= page_count)
+                .then_some(((run_len, first_page), start_page))
         })?;
         Some(self.allocate_from_run(run, start_page, page_count))
     }
@@ -93,13 +94,13 @@ impl PageAllocator {
         self.free_page_count += page_count;
         let (mut first_page, mut page_count) = (first_page, page_count);
         if let Some((&previous_first_page, &previous_len)) =
-            self.runs_by_page.range(..first_page).next_back()
+            self.runs_by_first_page.range(..first_page).next_back()
             && previous_first_page + previous_len == first_page
         {
             self.remove_run(previous_first_page, previous_len);
             (first_page, page_count) = (previous_first_page, previous_len + page_count);
         }
-        if let Some(&next_len) = self.runs_by_page.get(&(first_page + page_count)) {
+        if let Some(&next_len) = self.runs_by_first_page.get(&(first_page + page_count)) {
             self.remove_run(first_page + page_count, next_len);
             page_count += next_len;
         }
@@ -111,12 +112,12 @@ impl PageAllocator {
     }
 
     fn insert_run(&mut self, first_page: u32, page_count: u32) {
-        self.runs_by_page.insert(first_page, page_count);
+        self.runs_by_first_page.insert(first_page, page_count);
         self.runs_by_size.insert((page_count, first_page));
     }
 
     fn remove_run(&mut self, first_page: u32, page_count: u32) {
-        self.runs_by_page.remove(&first_page);
+        self.runs_by_first_page.remove(&first_page);
         self.runs_by_size.remove(&(page_count, first_page));
     }
 }

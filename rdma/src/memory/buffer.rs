@@ -17,7 +17,7 @@ use std::sync::Arc;
 /// A new pool buffer has unspecified contents: zeroes, or an earlier owner's data.
 pub struct Buffer {
     backing: Backing,
-    bytes: usize,
+    size_bytes: usize,
 }
 
 /// An opaque guard that a caller attaches to memory. It is dropped once no buffer, operation or
@@ -44,10 +44,10 @@ enum Backing {
 
 impl Buffer {
     /// Creates a buffer that owns `pages`.
-    pub(super) fn from_pool(pages: LeasedPages, bytes: usize) -> Self {
+    pub(super) fn from_pool(pages: LeasedPages, size_bytes: usize) -> Self {
         Self {
             backing: Backing::Pool(pages),
-            bytes,
+            size_bytes,
         }
     }
 
@@ -57,7 +57,7 @@ impl Buffer {
     pub(super) fn from_adopted_memory(
         memory: Arc<AdoptedMemory>,
         start_offset: usize,
-        bytes: usize,
+        size_bytes: usize,
         is_writable: bool,
         keepalive: Option<Keepalive>,
     ) -> Self {
@@ -68,25 +68,25 @@ impl Buffer {
                 is_writable,
                 _keepalive: keepalive,
             },
-            bytes,
+            size_bytes,
         }
     }
 
     /// Creates a buffer for `range` of `whole_buffer`, or returns `None` if the range is out of bounds.
     /// The caller must ensure that nothing else accesses these bytes while the new buffer exists.
     pub(super) fn from_part(whole_buffer: Arc<Buffer>, range: Range<usize>) -> Option<Self> {
-        (range.end <= whole_buffer.bytes).then(|| Self {
+        (range.end <= whole_buffer.size_bytes).then(|| Self {
             backing: Backing::Part {
                 whole_buffer,
                 start: range.start,
             },
-            bytes: range.len(),
+            size_bytes: range.len(),
         })
     }
 
     /// Makes the buffer immutable, so that it can be shared.
     pub fn freeze(self) -> Frozen {
-        let range = 0..self.bytes;
+        let range = 0..self.size_bytes;
         Frozen {
             buffer: Arc::new(self),
             range,
@@ -96,7 +96,7 @@ impl Buffer {
     /// Shortens the buffer without releasing pages. Has no effect if `bytes` exceeds the buffer's
     /// length.
     pub fn truncate(&mut self, bytes: usize) {
-        self.bytes = self.bytes.min(bytes);
+        self.size_bytes = self.size_bytes.min(bytes);
     }
 
     /// Returns the buffer's offset in the pool. For externally owned memory, returns a synthetic
@@ -151,7 +151,7 @@ impl Buffer {
         let Backing::Pool(pages) = &self.backing else {
             return None;
         };
-        Some(Self::from_pool(pages.duplicate_unsound(), self.bytes))
+        Some(Self::from_pool(pages.duplicate_unsound(), self.size_bytes))
     }
 
     /// Like `duplicate_unsound`, for a part of a divided buffer.
@@ -166,7 +166,7 @@ impl Buffer {
         };
         Self::from_part(
             Arc::new(whole_buffer.duplicate_unsound()?),
-            *start..start + self.bytes,
+            *start..start + self.size_bytes,
         )
     }
 
@@ -207,7 +207,7 @@ impl Deref for Buffer {
         // The memory stays mapped while `self.backing` lives, and belongs only to this buffer.
         // Nothing can modify it while the slice exists, because `&self` excludes `&mut self`, and
         // shared-memory peers map the pool read-only.
-        unsafe { std::slice::from_raw_parts(self.base_ptr(), self.bytes) }
+        unsafe { std::slice::from_raw_parts(self.base_ptr(), self.size_bytes) }
     }
 }
 
@@ -217,7 +217,7 @@ impl DerefMut for Buffer {
         // the only reference in this process. A peer that reads concurrently through its read-only
         // mapping may see partial updates, and must tolerate them. Read-only memory never leaves
         // this module as a `Buffer` (see `try_unfreeze`).
-        unsafe { std::slice::from_raw_parts_mut(self.base_ptr(), self.bytes) }
+        unsafe { std::slice::from_raw_parts_mut(self.base_ptr(), self.size_bytes) }
     }
 }
 
@@ -226,7 +226,7 @@ impl fmt::Debug for Buffer {
         write!(
             formatter,
             "Buffer({} bytes at {:#x})",
-            self.bytes,
+            self.size_bytes,
             self.pool_offset()
         )
     }
@@ -276,7 +276,7 @@ impl Frozen {
                 ..
             }
         ) && Arc::strong_count(&self.buffer) == 1
-            && self.range == (0..self.buffer.bytes)
+            && self.range == (0..self.buffer.size_bytes)
     }
 
     /// Returns the view's offset in the pool. For externally owned memory, returns a synthetic

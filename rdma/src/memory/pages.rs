@@ -154,7 +154,7 @@ impl PagePool {
         if !state.waiters.is_empty() {
             return None;
         }
-        let first_page = self.allocate_preferring_node(&mut state, page_count, numa_node)?;
+        let first_page = self.allocate_preferring_numa_node(&mut state, page_count, numa_node)?;
         Some(LeasedPages {
             pool: self.clone(),
             first_page,
@@ -162,7 +162,7 @@ impl PagePool {
         })
     }
 
-    fn allocate_preferring_node(
+    fn allocate_preferring_numa_node(
         &self,
         state: &mut PagePoolState,
         page_count: u32,
@@ -198,7 +198,7 @@ impl PagePool {
             let mut state = self.state.lock();
             if state.waiters.is_empty()
                 && let Some(first_page) =
-                    self.allocate_preferring_node(&mut state, page_count, numa_node)
+                    self.allocate_preferring_numa_node(&mut state, page_count, numa_node)
             {
                 return Ok(LeasedPages {
                     pool: self.clone(),

@@ -65,7 +65,7 @@ impl Pool {
 
     /// Returns a handle to the same pool that prefers the given NUMA node.
     #[cfg(feature = "verbs")]
-    pub(crate) fn with_preferred_node(&self, numa_node: Option<usize>) -> Self {
+    pub(crate) fn with_preferred_numa_node(&self, numa_node: Option<usize>) -> Self {
         Self {
             page_pool: self.page_pool.clone(),
             preferred_numa_node: numa_node,
@@ -222,8 +222,8 @@ mod tests {
         const PARTITION_BYTES: usize = 2 << 20;
         let pool = Pool::create_on_numa_nodes("test", 2 * PARTITION_BYTES, [0, 1]).unwrap();
         let (node_0_pool, node_1_pool) = (
-            pool.with_preferred_node(Some(0)),
-            pool.with_preferred_node(Some(1)),
+            pool.with_preferred_numa_node(Some(0)),
+            pool.with_preferred_numa_node(Some(1)),
         );
         let mut held_buffers = Vec::new();
         for (node_pool, expected_partition) in [

@@ -196,7 +196,7 @@ mod tests {
         }
     }
 
-    fn tracked_memory(is_writable: bool) -> (DropTrackedMemory, Arc<AtomicBool>) {
+    fn drop_tracked_memory(is_writable: bool) -> (DropTrackedMemory, Arc<AtomicBool>) {
         let is_dropped = Arc::new(AtomicBool::new(false));
         let allocation = RawBox(NonNull::from(Box::leak(vec![3u8; 100].into_boxed_slice())));
         (
@@ -212,7 +212,7 @@ mod tests {
     #[test]
     fn owner_is_dropped_with_last_buffer() {
         let pool = Pool::create("test", 4096).unwrap();
-        let (memory, is_dropped) = tracked_memory(true);
+        let (memory, is_dropped) = drop_tracked_memory(true);
         let region = pool.adopt(memory);
         // SAFETY: nothing else accesses the memory.
         let mut buffer = unsafe { region.buffer(10..30) }.unwrap();
@@ -236,7 +236,7 @@ mod tests {
     #[test]
     fn keepalive_is_dropped_with_last_buffer_of_its_handle() {
         let pool = Pool::create("test", 4096).unwrap();
-        let region = pool.adopt(tracked_memory(true).0);
+        let region = pool.adopt(drop_tracked_memory(true).0);
         let keepalive = Arc::new(());
         let region_with_keepalive = region.with_keepalive(keepalive.clone());
         // SAFETY: nothing else accesses the memory.
@@ -261,7 +261,7 @@ mod tests {
     #[test]
     fn read_only_memory_cannot_be_written() {
         let pool = Pool::create("test", 4096).unwrap();
-        let (memory, _) = tracked_memory(false);
+        let (memory, _) = drop_tracked_memory(false);
         let region = pool.adopt(memory);
         // SAFETY: nothing else accesses the memory.
         unsafe {

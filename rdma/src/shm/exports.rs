@@ -57,13 +57,13 @@ impl ShmLink {
                 break;
             }
         }
-        let export = self.received_exports.lock().as_mut().and_then(|exports| {
+        let token_and_memfd = self.received_exports.lock().as_mut().and_then(|exports| {
             let index = exports
                 .iter()
                 .position(|(received_token, _)| *received_token == token)?;
             exports.remove(index)
         });
-        let (_, memfd) = export.ok_or_else(|| {
+        let (_, memfd) = token_and_memfd.ok_or_else(|| {
             io::Error::other(
                 "did not receive the shared memory file descriptor from the peer; check the limit on open files",
             )

@@ -124,10 +124,10 @@ impl ShmLink {
     fn complete_through(
         &self,
         send_state: &mut SendQueueState,
-        ring: &mut RingProducer,
+        ring_producer: &mut RingProducer,
         completed_count: u64,
     ) -> Result<usize, OperationError> {
-        if completed_count > ring.last_sequence_number {
+        if completed_count > ring_producer.last_sequence_number {
             return Err(OperationError::RemoteOperation);
         }
         let mut newly_reaped_count = 0;
@@ -141,13 +141,15 @@ impl ShmLink {
                 if !self.peer_pool.copy_out(peer_pool_offset, destination) {
                     return Err(OperationError::RemoteOperation);
                 }
-                ring.finished_read_count += 1;
-                self.own_control
-                    .store(ControlWord::FinishedReadCount, ring.finished_read_count);
+                ring_producer.finished_read_count += 1;
+                self.own_control.store(
+                    ControlWord::FinishedReadCount,
+                    ring_producer.finished_read_count,
+                );
             }
-            ring.freed_bytes = oldest_operation
+            ring_producer.freed_bytes = oldest_operation
                 .ring_end_position
-                .unwrap_or(ring.freed_bytes);
+                .unwrap_or(ring_producer.freed_bytes);
             oldest_operation.report_success();
             newly_reaped_count += 1;
         }
@@ -157,28 +159,30 @@ impl ShmLink {
     }
 
     /// Moves backlogged operations into the ring, in order, while they fit.
-    fn flush_backlog(&self, send_state: &mut SendQueueState, ring: &mut RingProducer) {
+    fn flush_backlog(&self, send_state: &mut SendQueueState, ring_producer: &mut RingProducer) {
         let backlog_start = send_state
             .pending_operations
             .len()
-            .saturating_sub(ring.backlog_len);
+            .saturating_sub(ring_producer.backlog_len);
         for entry in send_state.pending_operations.range_mut(backlog_start..) {
             let (descriptor, message) = descriptor_and_message(entry);
-            let ring_end = ring.produced_bytes + descriptor.ring_bytes();
-            if ring_end - ring.freed_bytes > RING_BYTES {
+            let ring_end_position = ring_producer.produced_bytes + descriptor.ring_bytes();
+            if ring_end_position - ring_producer.freed_bytes > RING_BYTES {
                 break;
             }
             self.own_control
-                .write_ring(ring.produced_bytes, &descriptor.encode());
-            self.own_control
-                .write_ring(ring.produced_bytes + DESCRIPTOR_BYTES as u64, message);
-            ring.produced_bytes = ring_end;
-            ring.last_sequence_number = entry.sequence_number;
-            ring.backlog_len -= 1;
-            entry.ring_end_position = Some(ring_end);
+                .write_ring(ring_producer.produced_bytes, &descriptor.encode());
+            self.own_control.write_ring(
+                ring_producer.produced_bytes + DESCRIPTOR_BYTES as u64,
+                message,
+            );
+            ring_producer.produced_bytes = ring_end_position;
+            ring_producer.last_sequence_number = entry.sequence_number;
+            ring_producer.backlog_len -= 1;
+            entry.ring_end_position = Some(ring_end_position);
         }
         self.own_control
-            .store(ControlWord::ProducedBytes, ring.produced_bytes);
+            .store(ControlWord::ProducedBytes, ring_producer.produced_bytes);
     }
 }
 

@@ -183,8 +183,8 @@ mod tests {
             map_result.is_ok(),
             "a pool must be mappable whether or not huge pages are reserved"
         );
-        let file = std::fs::File::open("/dev/zero").unwrap();
-        assert!(PeerMapping::map(file.as_fd(), 8192).is_err());
+        let dev_zero = std::fs::File::open("/dev/zero").unwrap();
+        assert!(PeerMapping::map(dev_zero.as_fd(), 8192).is_err());
     }
 
     #[test]

@@ -89,9 +89,9 @@ impl<'a> Reactor<'a> {
         // operation that the peer posted before it closed or died.
         let peer_close_state = link.peer_control.load(ControlWord::CloseState);
         let is_peer_gone = self.is_peer_gone;
-        let ring_result = self.execute_peer_operations().await;
+        let execution_result = self.execute_peer_operations().await;
         self.notify_peer_of_completions();
-        if let Err(error) = ring_result
+        if let Err(error) = execution_result
             && error != OperationError::Flushed
         {
             link.own_control
@@ -144,17 +144,17 @@ impl<'a> Reactor<'a> {
     /// Executes the next operation in the peer's ring, which has `available_bytes` unconsumed
     /// bytes.
     async fn execute_next_operation(&mut self, available_bytes: u64) -> Result<(), OperationError> {
-        let protocol_error = OperationError::RemoteOperation;
+        let protocol_violation = OperationError::RemoteOperation;
         let mut encoded_descriptor = [0; DESCRIPTOR_BYTES];
         if available_bytes < DESCRIPTOR_BYTES as u64 {
-            return Err(protocol_error);
+            return Err(protocol_violation);
         }
         self.link
             .peer_control
             .read_ring(self.consumed_bytes, &mut encoded_descriptor);
-        let descriptor = Descriptor::decode(&encoded_descriptor).ok_or(protocol_error)?;
+        let descriptor = Descriptor::decode(&encoded_descriptor).ok_or(protocol_violation)?;
         if descriptor.ring_bytes() > available_bytes {
-            return Err(protocol_error);
+            return Err(protocol_violation);
         }
         match descriptor {
             Descriptor::Write {
@@ -184,7 +184,7 @@ impl<'a> Reactor<'a> {
                     self.unpin_finished_reads();
                 }
                 if self.pinned_read_sources.len() >= SEND_QUEUE_OPERATIONS_MAX {
-                    return Err(protocol_error);
+                    return Err(protocol_violation);
                 }
                 self.pinned_read_sources.push_back(
                     self.link

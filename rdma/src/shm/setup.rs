@@ -82,7 +82,8 @@ pub(crate) async fn connect(
         ],
     )
     .await?;
-    let (response, setup_fds) = receive_setup(&socket, &session.key, Role::Acceptor).await?;
+    let (response, setup_fds) =
+        receive_setup_message(&socket, &session.key, Role::Acceptor).await?;
     let encryption_state = session
         .into_encryption_state(
             &mut socket,
@@ -168,7 +169,7 @@ pub(crate) async fn receive_request(
     socket: &UnixStream,
     session_key: &ClusterKey,
 ) -> Result<(Setup, SetupFds), ConnectError> {
-    receive_setup(socket, session_key, Role::Initiator).await
+    receive_setup_message(socket, session_key, Role::Initiator).await
 }
 
 pub(crate) async fn send_rejection(
@@ -182,14 +183,17 @@ pub(crate) async fn send_rejection(
     Ok(send_with_fds(socket, &bytes, &[]).await?)
 }
 
-fn map_peer_resources(setup: &Setup, setup_fds: SetupFds) -> Result<PeerResources, ConnectError> {
+fn map_peer_resources(
+    peer_message: &Setup,
+    setup_fds: SetupFds,
+) -> Result<PeerResources, ConnectError> {
     let Ok([control_fd, pool_fd, event_fd]) = <[OwnedFd; SETUP_FD_COUNT]>::try_from(setup_fds.0)
     else {
         return Err(ConnectError::Setup(
             "the shm setup message must carry three file descriptors (control block, pool and eventfd)",
         ));
     };
-    let pool_bytes = usize::try_from(setup.pool_bytes)
+    let pool_bytes = usize::try_from(peer_message.pool_bytes)
         .map_err(|_| ConnectError::Setup("the peer's pool is too large to map"))?;
     Ok(PeerResources {
         control: PeerControlBlock::map(control_fd.as_fd())?,
@@ -228,7 +232,7 @@ pub(super) async fn send_with_fds(
     }
 }
 
-async fn receive_setup(
+async fn receive_setup_message(
     socket: &UnixStream,
     session_key: &ClusterKey,
     sender_role: Role,
@@ -269,7 +273,7 @@ async fn receive_setup(
             ));
         }
     }
-    let setup = Setup::decode(&bytes, session_key, sender_role)
+    let setup_message = Setup::decode(&bytes, session_key, sender_role)
         .ok_or(ConnectError::Setup("malformed setup message"))?;
-    Ok((setup, SetupFds(received_fds)))
+    Ok((setup_message, SetupFds(received_fds)))
 }

@@ -32,14 +32,14 @@ const CONTROL_WORDS: [ControlWord; 7] = [
 
 /// Both ends of a connection under test. The test acts as the malicious peer through
 /// `control_block` and `socket`. The other two fields belong to the honest end.
-struct MaliciousPeer {
+struct MaliciousPeerFixture {
     honest_link: Arc<ShmLink>,
     honest_connection: Connection,
     control_block: LocalControlBlock,
     socket: UnixStream,
 }
 
-impl MaliciousPeer {
+impl MaliciousPeerFixture {
     fn new(pool: &Pool) -> Self {
         let (control_block, peer_pool) = (
             LocalControlBlock::create().unwrap(),
@@ -127,10 +127,10 @@ proptest! {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             let pool = Pool::create("test", 1 << 16).unwrap();
-            let peer = MaliciousPeer::new(&pool);
+            let peer = MaliciousPeerFixture::new(&pool);
             let mut granted_buffer = pool.try_lease(4096).unwrap();
             granted_buffer.fill(0xee);
-            let grant = grant_write(&peer.honest_link.queue_pair.grants, granted_buffer, 0..4096, Duration::from_secs(9), crate::engine::grants::random_key).unwrap();
+            let grant = grant_write(&peer.honest_link.queue_pair.grants, granted_buffer, 0..4096, Duration::from_secs(9), crate::engine::grants::random_key_source).unwrap();
             let mut completions = Vec::new();
             for _ in 0..read_count {
                 let buffer = pool.try_lease(64).unwrap();
@@ -160,9 +160,11 @@ proptest! {
     }
 }
 
-async fn connection_error_after_tampering(tamper: impl FnOnce(&MaliciousPeer)) -> ConnectionError {
+async fn connection_error_after_tampering(
+    tamper: impl FnOnce(&MaliciousPeerFixture),
+) -> ConnectionError {
     let pool = Pool::create("test", 4096).unwrap();
-    let peer = MaliciousPeer::new(&pool);
+    let peer = MaliciousPeerFixture::new(&pool);
     tamper(&peer);
     peer.wake_honest_end();
     tokio::time::timeout(Duration::from_secs(5), peer.honest_connection.closed())
@@ -248,14 +250,14 @@ async fn write_from_beyond_peer_pool_is_rejected() {
         ((1 << 16) - 63, false),
         (u64::MAX, false),
     ] {
-        let peer = MaliciousPeer::new(&pool);
+        let peer = MaliciousPeerFixture::new(&pool);
         let grants = &peer.honest_link.queue_pair.grants;
         let grant = grant_write(
             grants,
             pool.try_lease(64).unwrap(),
             0..64,
             Duration::from_secs(9),
-            crate::engine::grants::random_key,
+            crate::engine::grants::random_key_source,
         )
         .unwrap();
         let Remote {
@@ -286,7 +288,7 @@ async fn write_from_beyond_peer_pool_is_rejected() {
 #[tokio::test]
 async fn failed_write_buffer_is_held_until_peer_stops() {
     let pool = Pool::create("test", 4096).unwrap();
-    let peer = MaliciousPeer::new(&pool);
+    let peer = MaliciousPeerFixture::new(&pool);
     let invalid_destination = Remote {
         address: 0,
         bytes: 4096,
@@ -321,7 +323,7 @@ async fn failed_write_buffer_is_held_until_peer_stops() {
 #[tokio::test]
 async fn decreasing_counters_do_not_cause_busy_loop() {
     let pool = Pool::create("test", 8192).unwrap();
-    let peer = MaliciousPeer::new(&pool);
+    let peer = MaliciousPeerFixture::new(&pool);
     let read_source = Remote {
         address: crate::engine::grants::ADDRESS_BASE,
         bytes: 64,
@@ -338,7 +340,7 @@ async fn decreasing_counters_do_not_cause_busy_loop() {
         &granted_memory,
         0..64,
         Duration::from_secs(9),
-        crate::engine::grants::random_key,
+        crate::engine::grants::random_key_source,
     )
     .unwrap();
     let Remote {

@@ -54,7 +54,8 @@ pub(crate) enum Frame {
 
 impl Frame {
     pub(crate) fn encode(self) -> [u8; HEADER_BYTES] {
-        let (kind_code, flags, bytes, sequence, key, address, immediate_or_code) = match self {
+        let (kind_code, flags, bytes, sequence, key, address, immediate_or_error_code) = match self
+        {
             Self::Write {
                 sequence,
                 key,
@@ -92,7 +93,7 @@ impl Frame {
         header[8..16].copy_from_slice(&sequence.to_le_bytes());
         header[16..24].copy_from_slice(&key.to_le_bytes());
         header[24..32].copy_from_slice(&address.to_le_bytes());
-        header[32..36].copy_from_slice(&immediate_or_code.to_le_bytes());
+        header[32..36].copy_from_slice(&immediate_or_error_code.to_le_bytes());
         header
     }
 
@@ -103,14 +104,14 @@ impl Frame {
         let sequence = u64::from_le_bytes(*header.get(8..)?.first_chunk()?);
         let key = u64::from_le_bytes(*header.get(16..)?.first_chunk()?);
         let address = u64::from_le_bytes(*header.get(24..)?.first_chunk()?);
-        let immediate_or_code = u32::from_le_bytes(*header.get(32..)?.first_chunk()?);
+        let immediate_or_error_code = u32::from_le_bytes(*header.get(32..)?.first_chunk()?);
         let frame = match kind_code {
             1 => Self::Write {
                 sequence,
                 key,
                 address,
                 bytes,
-                immediate: (flags == 1).then_some(immediate_or_code),
+                immediate: (flags == 1).then_some(immediate_or_error_code),
             },
             2 => Self::Read {
                 sequence,
@@ -123,7 +124,7 @@ impl Frame {
             5 => Self::ReadData { sequence, bytes },
             6 => Self::Reject {
                 sequence,
-                code: immediate_or_code,
+                code: immediate_or_error_code,
             },
             7 => Self::Bye,
             _ => return None,
@@ -141,22 +142,22 @@ mod tests {
 
     #[test]
     fn headers_match_documented_vectors() {
-        let vector_len = |name| documented_vector_hex(name).len() as u32 / 2;
+        let test_vector_len = |name| documented_vector_hex(name).len() as u32 / 2;
         let login_frame = Frame::Send {
             sequence: 1,
-            bytes: vector_len("Login"),
+            bytes: test_vector_len("Login"),
         };
         let (key, address) = (0x0123_4567_89ab_cdef, (1 << 32) + 65_536);
-        let put_frame = Frame::Write {
+        let write_frame = Frame::Write {
             sequence: 2,
             key,
             address,
-            bytes: vector_len("bytes of the slot"),
+            bytes: test_vector_len("bytes of the slot"),
             immediate: Some(1),
         };
         assert_documented(&[
             ("head before Login", &login_frame.encode()),
-            ("head before the slot", &put_frame.encode()),
+            ("head before the slot", &write_frame.encode()),
         ]);
     }
 

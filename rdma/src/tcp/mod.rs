@@ -65,10 +65,10 @@ impl TcpLink {
         stream: TcpStream,
         ciphers: Option<StreamCiphers>,
     ) -> Arc<Self> {
-        let (sealer, opener) = ciphers
+        let (encryptor, decryptor) = ciphers
             .map(|ciphers| (ciphers.sealer, ciphers.opener))
             .unzip();
-        let (shutdown, outbox) = (ShutdownSignal::default(), Outbox::new(sealer));
+        let (shutdown, outbox) = (ShutdownSignal::default(), Outbox::new(encryptor));
         let link = Arc::new(Self {
             queue_pair,
             shutdown,
@@ -78,7 +78,7 @@ impl TcpLink {
         let task_link = link.clone();
         tokio::spawn(async move {
             tokio::join!(
-                reader::run(&task_link, opener),
+                reader::run(&task_link, decryptor),
                 writer::run_writer(&task_link)
             );
             task_link.shutdown.set();

@@ -44,7 +44,7 @@ enum StopReason {
     /// This end has entered the error state.
     LocalFailure,
     /// The peer rejected one of this end's operations, or sent an invalid response.
-    RejectedByPeer(OperationError),
+    LocalOperationFailed(OperationError),
     /// This end rejected a request from the peer. Holds the request's sequence number and the error
     /// to report.
     PeerRequestRejected(u64, OperationError),
@@ -69,7 +69,7 @@ pub(super) async fn run(link: &TcpLink, decryptor: Option<Opener>) {
             link.fail(ConnectionError::PeerClosed, OperationError::Flushed, None);
         }
         StopReason::LocalFailure => {}
-        StopReason::RejectedByPeer(error) => {
+        StopReason::LocalOperationFailed(error) => {
             link.fail(ConnectionError::Operation(error), error, None);
         }
         StopReason::PeerRequestRejected(sequence, error) => {
@@ -121,11 +121,11 @@ impl<'a> Reader<'a> {
     async fn process_frame(&mut self) -> Result<(), StopReason> {
         let header = self.read_header().await?;
         self.maybe_yield(FRAME_COST_BYTES).await;
-        let protocol_violation = StopReason::PeerRequestRejected(
+        let malformed_header_rejection = StopReason::PeerRequestRejected(
             self.last_executed_sequence + 1,
             OperationError::RemoteOperation,
         );
-        match Frame::decode(&header).ok_or(protocol_violation)? {
+        match Frame::decode(&header).ok_or(malformed_header_rejection)? {
             Frame::Write {
                 sequence,
                 key,
@@ -150,8 +150,9 @@ impl<'a> Reader<'a> {
                 bytes,
             } => {
                 self.check_sequence_number(sequence)?;
-                let begin_result = self.link.queue_pair.grants.begin_read(key, address, bytes);
-                let read_source = begin_result
+                let grant_check_result =
+                    self.link.queue_pair.grants.begin_read(key, address, bytes);
+                let read_source = grant_check_result
                     .map_err(|error| StopReason::PeerRequestRejected(sequence, error))?;
                 // The `ReadData` frame also acknowledges this request and all earlier ones, so no
                 // `Ack` is needed.
@@ -169,25 +170,28 @@ impl<'a> Reader<'a> {
                     .queue_pair
                     .send_queue
                     .complete_through(sequence)
-                    .map_err(StopReason::RejectedByPeer)?;
+                    .map_err(StopReason::LocalOperationFailed)?;
             }
             Frame::ReadData { sequence, bytes } => self.receive_read_data(sequence, bytes).await?,
             Frame::Reject {
                 sequence,
                 code: error_code,
             } => {
-                let previous_sequence = sequence
-                    .checked_sub(1)
-                    .ok_or(StopReason::RejectedByPeer(OperationError::RemoteOperation))?;
+                let previous_sequence =
+                    sequence
+                        .checked_sub(1)
+                        .ok_or(StopReason::LocalOperationFailed(
+                            OperationError::RemoteOperation,
+                        ))?;
                 self.link.outbox.wait_for_concurrent_write();
                 self.link
                     .queue_pair
                     .send_queue
                     .complete_through(previous_sequence)
-                    .map_err(StopReason::RejectedByPeer)?;
-                return Err(StopReason::RejectedByPeer(OperationError::from_wire_code(
-                    error_code,
-                )));
+                    .map_err(StopReason::LocalOperationFailed)?;
+                return Err(StopReason::LocalOperationFailed(
+                    OperationError::from_wire_code(error_code),
+                ));
             }
             Frame::Bye => return Err(StopReason::PeerClosed),
         }
@@ -348,13 +352,14 @@ impl<'a> Reader<'a> {
     /// Receives the response to a READ, and completes the READ and all earlier operations. Fails
     /// unless operation `sequence` is an outstanding READ of `bytes` bytes.
     async fn receive_read_data(&mut self, sequence: u64, bytes: u32) -> Result<(), StopReason> {
-        let protocol_violation = || StopReason::RejectedByPeer(OperationError::RemoteOperation);
+        let protocol_violation =
+            || StopReason::LocalOperationFailed(OperationError::RemoteOperation);
         let previous_sequence = sequence.checked_sub(1).ok_or_else(protocol_violation)?;
         self.link.outbox.wait_for_concurrent_write();
         let send_queue = &self.link.queue_pair.send_queue;
         send_queue
             .complete_through(previous_sequence)
-            .map_err(StopReason::RejectedByPeer)?;
+            .map_err(StopReason::LocalOperationFailed)?;
         let pending_read = {
             let mut send_state = send_queue.lock();
             let matching_read = send_state
@@ -461,7 +466,7 @@ impl<'a> Reader<'a> {
         incoming_write: Option<(u64, &IncomingWrite)>,
     ) -> Result<(), StopReason> {
         self.acknowledge_executed_requests();
-        let revocation_notified = self.link.queue_pair.grants.revoked_during_write.notified();
+        let revocation_notified = self.link.queue_pair.grants.write_abort_notify.notified();
         tokio::pin!(revocation_notified);
         revocation_notified.as_mut().enable();
         if self.link.queue_pair.error().is_some() {
@@ -494,7 +499,7 @@ impl<'a> Reader<'a> {
         while drained_bytes < DRAIN_BYTES_MAX {
             match self.link.stream.try_read(&mut self.read_buffer) {
                 Ok(0) => return,
-                Ok(bytes) => drained_bytes += bytes,
+                Ok(read_bytes) => drained_bytes += read_bytes,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     if self.link.stream.readable().await.is_err() {
                         return;

@@ -22,17 +22,17 @@ pub(crate) async fn connect(
     let mut stream = TcpStream::connect(address).await?;
     configure_socket(&stream)?;
     let session = local_end.authenticate_as_initiator(&mut stream).await?;
-    let encryption_offer = EncryptionOffer::for_stream(&stream, local_end.config.encryption)?;
+    let local_encryption_offer = EncryptionOffer::for_stream(&stream, local_end.config.encryption)?;
     let request = Setup {
-        encryption: encryption_offer,
+        encryption: local_encryption_offer,
         ..local_end.build_setup_message(SetupKind::Request, Provider::Tcp, private_data)
     };
     let request_bytes = request
         .encode(&session.key, Role::Initiator)
         .ok_or(ConnectError::PrivateDataTooLong)?;
     stream.write_all(&request_bytes).await?;
-    let response = read_setup(&mut stream, &session.key, Role::Acceptor).await?;
-    let is_encrypted = response.check_response(encryption_offer)?;
+    let response = read_setup_message(&mut stream, &session.key, Role::Acceptor).await?;
+    let is_encrypted = response.check_response(local_encryption_offer)?;
     let ciphers = if is_encrypted {
         Some(session.into_stream_ciphers(&mut stream).await?)
     } else {
@@ -42,7 +42,7 @@ pub(crate) async fn connect(
         local_end,
         stream,
         response.private_data,
-        encryption_offer,
+        local_encryption_offer,
         ciphers,
     ))
 }
@@ -63,15 +63,15 @@ pub(crate) async fn authenticate_and_read_request(
 ) -> Result<(Session, Setup, PendingConnection), ConnectError> {
     configure_socket(&stream)?;
     let session = accept_session(&mut stream, cluster_key, b"fabric").await?;
-    let request = read_setup(&mut stream, &session.key, Role::Initiator).await?;
-    let encryption_offer = EncryptionOffer::for_stream(&stream, local_end.config.encryption)?;
-    match encryption_offer.negotiate(request.encryption) {
+    let request = read_setup_message(&mut stream, &session.key, Role::Initiator).await?;
+    let local_encryption_offer = EncryptionOffer::for_stream(&stream, local_end.config.encryption)?;
+    match local_encryption_offer.negotiate(request.encryption) {
         Ok(is_encrypted) => Ok((
             session,
             request,
             PendingConnection {
                 stream,
-                local_encryption_offer: encryption_offer,
+                local_encryption_offer,
                 is_encrypted,
             },
         )),
@@ -126,13 +126,13 @@ fn start_link(
     local_end: &LocalEnd,
     stream: TcpStream,
     peer_private_data: Vec<u8>,
-    encryption_offer: EncryptionOffer,
+    local_encryption_offer: EncryptionOffer,
     ciphers: Option<StreamCiphers>,
 ) -> Arc<TcpLink> {
     let channel_binding = ciphers.as_ref().map(|ciphers| ciphers.channel_binding);
     let encryption_state = ConnectionEncryption {
         channel_binding,
-        prefers_encryption: encryption_offer >= EncryptionOffer::Preferred,
+        prefers_encryption: local_encryption_offer >= EncryptionOffer::Preferred,
         payload_cipher: None,
     };
     TcpLink::start(
@@ -154,7 +154,7 @@ async fn write_setup_response(
     Ok(stream.write_all(&bytes).await?)
 }
 
-async fn read_setup(
+async fn read_setup_message(
     stream: &mut TcpStream,
     session_key: &ClusterKey,
     sender_role: Role,

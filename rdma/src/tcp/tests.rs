@@ -21,13 +21,13 @@ use tokio::time::timeout;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-struct MaliciousPeer {
+struct MaliciousPeerFixture {
     honest_link: Arc<TcpLink>,
     honest_connection: Connection,
     stream: TcpStream,
 }
 
-impl MaliciousPeer {
+impl MaliciousPeerFixture {
     async fn new(pool: &Pool) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let stream = TcpStream::connect(listener.local_addr().unwrap())
@@ -57,7 +57,7 @@ impl MaliciousPeer {
     fn grant_page(&self, pool: &Pool, fill_byte: u8, ttl: Duration) -> Grant<Unsealed> {
         let mut page = pool.try_lease(4096).unwrap();
         page.fill(fill_byte);
-        let allocate_key = crate::engine::grants::random_key;
+        let allocate_key = crate::engine::grants::random_key_source;
         grant_write(
             &self.honest_link.queue_pair.grants,
             page,
@@ -68,13 +68,13 @@ impl MaliciousPeer {
         .unwrap()
     }
 
-    async fn send(&mut self, frames: &[Frame]) {
+    async fn send_frames(&mut self, frames: &[Frame]) {
         for frame in frames {
             self.stream.write_all(&frame.encode()).await.unwrap();
         }
     }
 
-    async fn receive(&mut self) -> Frame {
+    async fn receive_frame(&mut self) -> Frame {
         let mut header = [0; HEADER_BYTES];
         timeout(TIMEOUT, self.stream.read_exact(&mut header))
             .await
@@ -84,8 +84,8 @@ impl MaliciousPeer {
     }
 }
 
-fn frames_or_garbage() -> impl Strategy<Value = Vec<u8>> {
-    let frame = (1u8..8, any::<u8>(), 0u32..70_000, 0u64..4, any::<u64>()).prop_map(
+fn frame_or_garbage() -> impl Strategy<Value = Vec<u8>> {
+    let encoded_frame = (1u8..8, any::<u8>(), 0u32..70_000, 0u64..4, any::<u64>()).prop_map(
         |(kind_code, flags, bytes, sequence, key)| {
             let frame = match kind_code {
                 1 => Frame::Write {
@@ -113,18 +113,18 @@ fn frames_or_garbage() -> impl Strategy<Value = Vec<u8>> {
             frame.encode().to_vec()
         },
     );
-    prop_oneof![3 => frame, 1 => prop::collection::vec(any::<u8>(), 0..100)]
+    prop_oneof![3 => encoded_frame, 1 => prop::collection::vec(any::<u8>(), 0..100)]
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
     #[test]
-    fn malicious_peer_cannot_corrupt_or_leak_memory(chunks in prop::collection::vec(frames_or_garbage(), 0..6), read_count in 0u32..4) {
+    fn malicious_peer_cannot_corrupt_or_leak_memory(chunks in prop::collection::vec(frame_or_garbage(), 0..6), read_count in 0u32..4) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             let pool = Pool::create("test", 1 << 16).unwrap();
-            let mut peer = MaliciousPeer::new(&pool).await;
+            let mut peer = MaliciousPeerFixture::new(&pool).await;
             let grant = peer.grant_page(&pool, 0xee, TIMEOUT);
             let mut completions = Vec::new();
             for _ in 0..read_count {
@@ -159,15 +159,15 @@ async fn out_of_sequence_or_oversized_frame_is_rejected() {
         sequence,
         code: OperationError::RemoteOperation.code(),
     };
-    let mut peer = MaliciousPeer::new(&pool).await;
-    peer.send(&[Frame::Send {
+    let mut peer = MaliciousPeerFixture::new(&pool).await;
+    peer.send_frames(&[Frame::Send {
         sequence: 2,
         bytes: 0,
     }])
     .await;
-    assert_eq!(peer.receive().await, reject_frame(1));
-    let mut peer = MaliciousPeer::new(&pool).await;
-    peer.send(&[
+    assert_eq!(peer.receive_frame().await, reject_frame(1));
+    let mut peer = MaliciousPeerFixture::new(&pool).await;
+    peer.send_frames(&[
         Frame::Send {
             sequence: 1,
             bytes: 0,
@@ -184,9 +184,9 @@ async fn out_of_sequence_or_oversized_frame_is_rejected() {
             .unwrap(),
         Ok(Received::Message(Default::default()))
     );
-    assert_eq!(peer.receive().await, reject_frame(2));
-    let mut peer = MaliciousPeer::new(&pool).await;
-    peer.send(&[Frame::Send {
+    assert_eq!(peer.receive_frame().await, reject_frame(2));
+    let mut peer = MaliciousPeerFixture::new(&pool).await;
+    peer.send_frames(&[Frame::Send {
         sequence: 1,
         bytes: u32::MAX,
     }])
@@ -195,10 +195,10 @@ async fn out_of_sequence_or_oversized_frame_is_rejected() {
         sequence: 1,
         code: OperationError::MessageTooLong.code(),
     };
-    assert_eq!(peer.receive().await, too_long_rejection);
-    let mut peer = MaliciousPeer::new(&pool).await;
-    peer.send(&[Frame::Ack { sequence: 1 }]).await;
-    assert_eq!(peer.receive().await, Frame::Bye);
+    assert_eq!(peer.receive_frame().await, too_long_rejection);
+    let mut peer = MaliciousPeerFixture::new(&pool).await;
+    peer.send_frames(&[Frame::Ack { sequence: 1 }]).await;
+    assert_eq!(peer.receive_frame().await, Frame::Bye);
     assert_eq!(
         peer.honest_connection.error(),
         Some(ConnectionError::Operation(OperationError::RemoteOperation))
@@ -210,14 +210,14 @@ async fn out_of_sequence_or_oversized_frame_is_rejected() {
 #[tokio::test]
 async fn revoking_grant_aborts_slow_write() {
     let pool = Pool::create("test", 1 << 16).unwrap();
-    let mut peer = MaliciousPeer::new(&pool).await;
+    let mut peer = MaliciousPeerFixture::new(&pool).await;
     let grant = peer.grant_page(&pool, 0, Duration::from_secs(60));
     let Remote {
         key,
         address,
         bytes,
     } = grant.remote();
-    peer.send(&[Frame::Write {
+    peer.send_frames(&[Frame::Write {
         sequence: 1,
         key,
         address,
@@ -237,7 +237,7 @@ async fn revoking_grant_aborts_slow_write() {
         sequence: 1,
         code: OperationError::RemoteAccess.code(),
     };
-    assert_eq!(peer.receive().await, reject_frame);
+    assert_eq!(peer.receive_frame().await, reject_frame);
     assert!(
         peer.honest_connection.recv().await.is_err(),
         "an aborted WRITE must not deliver its immediate data"
@@ -249,14 +249,14 @@ async fn revoking_grant_aborts_slow_write() {
 #[tokio::test]
 async fn grant_expiry_aborts_slow_write() {
     let pool = Pool::create("test", 1 << 16).unwrap();
-    let mut peer = MaliciousPeer::new(&pool).await;
+    let mut peer = MaliciousPeerFixture::new(&pool).await;
     let grant = peer.grant_page(&pool, 0, Duration::from_millis(50));
     let Remote {
         key,
         address,
         bytes,
     } = grant.remote();
-    peer.send(&[Frame::Write {
+    peer.send_frames(&[Frame::Write {
         sequence: 1,
         key,
         address,
@@ -268,7 +268,7 @@ async fn grant_expiry_aborts_slow_write() {
     tokio::time::sleep(Duration::from_millis(100)).await;
     peer.stream.write_all(&[7; 3996]).await.unwrap();
     assert_eq!(
-        peer.receive().await,
+        peer.receive_frame().await,
         Frame::Reject {
             sequence: 1,
             code: OperationError::RemoteAccess.code()
@@ -286,7 +286,7 @@ async fn grant_expiry_aborts_slow_write() {
 #[tokio::test]
 async fn peer_that_never_reads_is_disconnected() {
     let pool = Pool::create("test", 1 << 20).unwrap();
-    let mut peer = MaliciousPeer::new(&pool).await;
+    let mut peer = MaliciousPeerFixture::new(&pool).await;
     let granted_memory = pool.try_lease(1 << 20).unwrap().freeze();
     let grants = &peer.honest_link.queue_pair.grants;
     let grant = crate::engine::grants::grant_read(
@@ -294,7 +294,7 @@ async fn peer_that_never_reads_is_disconnected() {
         &granted_memory,
         0..1 << 20,
         Duration::from_secs(60),
-        crate::engine::grants::random_key,
+        crate::engine::grants::random_key_source,
     )
     .unwrap();
     let Remote {

@@ -37,7 +37,7 @@ struct OutboxState {
     frames: VecDeque<OutgoingFrame>,
     /// Number of bytes of the first frame in `frames` that have been sent. On an encrypted stream,
     /// bytes count as soon as they have been encrypted.
-    first_frame_written_bytes: usize,
+    first_frame_sent_bytes: usize,
     /// `None` for a plaintext stream.
     encrypted_output: Option<EncryptedOutput>,
     /// Set while the socket's send buffer is full. The writer task resumes writing when the socket
@@ -107,7 +107,7 @@ impl Outbox {
         }
         // Acknowledgements are cumulative, so a new `Ack` replaces an unsent `Ack` at the end of
         // the queue.
-        let is_last_frame_unsent = state.frames.len() > 1 || state.first_frame_written_bytes == 0;
+        let is_last_frame_unsent = state.frames.len() > 1 || state.first_frame_sent_bytes == 0;
         if let Frame::Ack { .. } = frame
             && is_last_frame_unsent
             && let Some(last_frame) = state.frames.back_mut()
@@ -130,7 +130,7 @@ impl Outbox {
         if state.is_finished {
             return;
         }
-        let partly_sent_count = usize::from(state.first_frame_written_bytes > 0);
+        let partly_sent_count = usize::from(state.first_frame_sent_bytes > 0);
         state.frames.truncate(partly_sent_count);
         state.frames.push_back(OutgoingFrame {
             header: final_frame.encode(),
@@ -198,7 +198,7 @@ impl OutboxState {
                 .frames
                 .iter()
                 .flat_map(|frame| [&frame.header[..], frame.payload.as_slice()]);
-            let mut bytes_to_skip = self.first_frame_written_bytes;
+            let mut bytes_to_skip = self.first_frame_sent_bytes;
             let mut slice_count = 0;
             for part in parts {
                 let Some(next_slice) = slices.get_mut(slice_count) else {
@@ -249,7 +249,7 @@ impl OutboxState {
                 .frames
                 .iter()
                 .flat_map(|frame| [&frame.header[..], frame.payload.as_slice()]);
-            let unsent_parts = parts.scan(self.first_frame_written_bytes, |bytes_to_skip, part| {
+            let unsent_parts = parts.scan(self.first_frame_sent_bytes, |bytes_to_skip, part| {
                 let skipped_bytes = part.len().min(*bytes_to_skip);
                 *bytes_to_skip -= skipped_bytes;
                 part.get(skipped_bytes..)
@@ -271,13 +271,13 @@ impl OutboxState {
     }
 
     fn consume_written_bytes(&mut self, written_bytes: usize) {
-        self.first_frame_written_bytes += written_bytes;
+        self.first_frame_sent_bytes += written_bytes;
         while let Some(first_frame) = self.frames.front() {
             let frame_bytes = HEADER_BYTES + first_frame.payload.as_slice().len();
-            if self.first_frame_written_bytes < frame_bytes {
+            if self.first_frame_sent_bytes < frame_bytes {
                 break;
             }
-            self.first_frame_written_bytes -= frame_bytes;
+            self.first_frame_sent_bytes -= frame_bytes;
             self.frames.pop_front();
         }
     }

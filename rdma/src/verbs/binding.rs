@@ -102,10 +102,10 @@ mod tests {
 
     #[test]
     fn window_key_repeats_only_after_256_binds() {
-        let keys: Vec<u32> = std::iter::successors(Some(0x1234_56fe), |key| Some(next_rkey(*key)))
+        let rkeys: Vec<u32> = std::iter::successors(Some(0x1234_56fe), |key| Some(next_rkey(*key)))
             .take(257)
             .collect();
-        assert_eq!(keys[1..3], [0x1234_56ff, 0x1234_5600]);
-        assert!(!keys[1..256].contains(&keys[0]) && keys[256] == keys[0]);
+        assert_eq!(rkeys[1..3], [0x1234_56ff, 0x1234_5600]);
+        assert!(!rkeys[1..256].contains(&rkeys[0]) && rkeys[256] == rkeys[0]);
     }
 }

@@ -35,10 +35,10 @@ const ACK_TIMEOUT_EXPONENT: u8 = 16;
 /// matters only when all of the process's timeouts are lengthened by a `TimeScale` factor.
 const ACK_TIMEOUT_EXPONENT_MAX: u8 = 20;
 /// Transport retry count. It must not be 7, which Soft-RoCE treats as infinite.
-pub(super) const TRANSPORT_RETRIES: u8 = 6;
+pub(super) const TRANSPORT_RETRY_COUNT: u8 = 6;
 /// Receiver-not-ready (RNR) retry count. Credit-based flow control normally ensures that the peer
 /// has posted a receive buffer. The retries only cover a buffer that is posted slightly late.
-pub(super) const RNR_RETRIES: u8 = 6;
+pub(super) const RNR_RETRY_COUNT: u8 = 6;
 /// The values of `RDMA_OPTION_ID`, `RDMA_OPTION_ID_TOS` and `RDMA_OPTION_ID_ACK_TIMEOUT` in
 /// librdmacm.
 const OPTION_LEVEL_ID: c_int = 0;
@@ -191,9 +191,9 @@ impl CmEndpoint {
     }
 
     pub(super) fn bind(&self, local_address: SocketAddr) -> io::Result<()> {
-        let mut address = to_sockaddr_storage(local_address);
+        let mut sockaddr = to_sockaddr_storage(local_address);
         // SAFETY: a live id; the address is copied.
-        check_return_code(unsafe { rdma_bind_addr(self.id.as_ptr(), (&raw mut address).cast()) })
+        check_return_code(unsafe { rdma_bind_addr(self.id.as_ptr(), (&raw mut sockaddr).cast()) })
     }
 
     pub(super) fn listen(&self, backlog: usize) -> io::Result<()> {
@@ -218,13 +218,13 @@ impl CmEndpoint {
     ) -> io::Result<()> {
         self.set_option(OPTION_TOS, traffic_class, "traffic class");
         {
-            let mut address = to_sockaddr_storage(peer_address);
+            let mut sockaddr = to_sockaddr_storage(peer_address);
             // SAFETY: a live id; the address is copied.
             check_return_code(unsafe {
                 rdma_resolve_addr(
                     self.id.as_ptr(),
                     null_mut(),
-                    (&raw mut address).cast(),
+                    (&raw mut sockaddr).cast(),
                     RESOLVE_TIMEOUT.scaled().as_millis() as c_int,
                 )
             })?;
@@ -252,7 +252,7 @@ impl CmEndpoint {
     fn set_option(&self, option_id: c_int, mut value: u8, option_name: &str) {
         let value_ptr = (&raw mut value).cast();
         // SAFETY: the id is live, and `value_ptr` refers to one byte, which the library copies.
-        let result = unsafe {
+        let return_code = unsafe {
             rdma_set_option(
                 self.id.as_ptr(),
                 OPTION_LEVEL_ID,
@@ -261,7 +261,7 @@ impl CmEndpoint {
                 size_of::<u8>(),
             )
         };
-        if let Err(error) = check_return_code(result) {
+        if let Err(error) = check_return_code(return_code) {
             tracing::debug!(%error, "failed to set the {option_name} of an RDMA connection");
         }
     }
@@ -369,8 +369,8 @@ unsafe fn copy_event(event: &rdma_cm_event) -> CmEvent {
     let decode_greeting = || unsafe {
         let conn = &event.param.conn;
         let length = usize::from(conn.private_data_len).min(GREETING_BYTES);
-        let data = NonNull::new(conn.private_data.cast_mut().cast::<u8>())?;
-        Greeting::decode(std::slice::from_raw_parts(data.as_ptr(), length))
+        let private_data = NonNull::new(conn.private_data.cast_mut().cast::<u8>())?;
+        Greeting::decode(std::slice::from_raw_parts(private_data.as_ptr(), length))
     };
     let to_failure_event = |default_kind: io::ErrorKind| match event.status {
         status if status < 0 => CmEvent::Rejected(io::Error::from_raw_os_error(-status)),
@@ -407,8 +407,8 @@ fn connection_parameters(
     parameters.private_data_len = GREETING_BYTES as u8;
     parameters.initiator_depth = max_outstanding_reads;
     parameters.responder_resources = max_outstanding_reads;
-    parameters.retry_count = TRANSPORT_RETRIES;
-    parameters.rnr_retry_count = RNR_RETRIES;
+    parameters.retry_count = TRANSPORT_RETRY_COUNT;
+    parameters.rnr_retry_count = RNR_RETRY_COUNT;
     parameters
 }
 

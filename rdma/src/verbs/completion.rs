@@ -98,13 +98,13 @@ pub(super) struct SharedCompletionQueue {
 /// Completion queue entries that one connection has reserved, enough for all its outstanding work
 /// requests.
 pub(super) struct CqReservation {
-    pub(super) queue: Arc<SharedCompletionQueue>,
+    pub(super) shared_queue: Arc<SharedCompletionQueue>,
     entry_count: u32,
 }
 
 impl Drop for CqReservation {
     fn drop(&mut self) {
-        *self.queue.reserved_entry_count.lock() -= self.entry_count;
+        *self.shared_queue.reserved_entry_count.lock() -= self.entry_count;
     }
 }
 
@@ -149,12 +149,12 @@ impl CompletionPoller {
     pub(super) fn reserve_entries(self: &Arc<Self>, entry_count: u32) -> io::Result<CqReservation> {
         self.ensure_polling_task()?;
         let mut queues = self.queues.lock();
-        for queue in queues.iter() {
-            let mut reserved_entry_count = queue.reserved_entry_count.lock();
-            if *reserved_entry_count + entry_count <= queue.capacity {
+        for shared_queue in queues.iter() {
+            let mut reserved_entry_count = shared_queue.reserved_entry_count.lock();
+            if *reserved_entry_count + entry_count <= shared_queue.capacity {
                 *reserved_entry_count += entry_count;
                 return Ok(CqReservation {
-                    queue: queue.clone(),
+                    shared_queue: shared_queue.clone(),
                     entry_count,
                 });
             }
@@ -173,15 +173,18 @@ impl CompletionPoller {
             Mutex::new(entry_count),
             self.completion_handlers.clone(),
         );
-        let queue = Arc::new(SharedCompletionQueue {
+        let shared_queue = Arc::new(SharedCompletionQueue {
             queue,
             poll_lock,
             reserved_entry_count,
             capacity: self.entries_per_queue,
             completion_handlers,
         });
-        queues.push(queue.clone());
-        Ok(CqReservation { queue, entry_count })
+        queues.push(shared_queue.clone());
+        Ok(CqReservation {
+            shared_queue,
+            entry_count,
+        })
     }
 
     /// Starts the polling task, or restarts it if its runtime has shut down.
@@ -199,10 +202,10 @@ impl CompletionPoller {
     }
 
     async fn handle_queue_event(&self, queue_index: usize) {
-        let Some(queue) = self.queues.lock().get(queue_index).cloned() else {
+        let Some(shared_queue) = self.queues.lock().get(queue_index).cloned() else {
             return;
         };
-        if let Err(error) = queue.queue.arm() {
+        if let Err(error) = shared_queue.queue.arm() {
             tracing::error!(%error, "failed to arm an RDMA completion queue");
         }
         // Drain the queue after arming it, since completions that arrived before it was armed raise

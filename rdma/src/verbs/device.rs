@@ -113,14 +113,14 @@ impl DeviceSet {
 
 /// Returns a device's NUMA node, or `None` if the host has only one NUMA node.
 pub(super) fn device_numa_node(device_name: &str) -> Option<usize> {
-    let node_text = std::fs::read_to_string(
+    let numa_node_text = std::fs::read_to_string(
         Path::new(SYSFS_DEVICES_DIR)
             .join(device_name)
             .join("device/numa_node"),
     )
     .ok()?;
     // On hosts with a single NUMA node, the file contains -1, which fails to parse.
-    node_text.trim().parse().ok()
+    numa_node_text.trim().parse().ok()
 }
 
 /// Registers the pool for use with memory windows, or returns `None` if the device does not support
@@ -131,10 +131,10 @@ pub(super) fn device_numa_node(device_name: &str) -> Option<usize> {
 /// `providers/bnxt_re/main.c`).
 fn try_register_for_windows(
     protection_domain: &Arc<ProtectionDomain>,
-    register: impl Fn(Access) -> io::Result<MemoryRegion>,
+    register_pool: impl Fn(Access) -> io::Result<MemoryRegion>,
 ) -> Option<MemoryRegion> {
-    let result =
-        MemoryWindow::allocate(protection_domain).and_then(|_| register(Access::LocalAndWindows));
+    let result = MemoryWindow::allocate(protection_domain)
+        .and_then(|_| register_pool(Access::LocalAndWindows));
     let log_unsupported = |error: &io::Error| {
         tracing::info!(
             %error,
@@ -190,8 +190,8 @@ impl Device {
             | ibv_device_cap_flags::IBV_DEVICE_MEM_WINDOW_TYPE_2B;
         let reports_window_support = attributes.device_cap_flags & window_flags.0 != 0;
         let protection_domain = Arc::new(ProtectionDomain::allocate(&open_device)?);
-        let register = |access| {
-            let (memory, bytes) = (
+        let register_pool = |access| {
+            let (base_address, bytes) = (
                 pool.mapping().base_address().as_ptr(),
                 pool.capacity_bytes(),
             );
@@ -200,7 +200,7 @@ impl Device {
             unsafe {
                 MemoryRegion::register_with_relaxed_ordering(
                     &protection_domain,
-                    memory,
+                    base_address,
                     bytes,
                     ADDRESS_BASE,
                     access,
@@ -212,12 +212,12 @@ impl Device {
         let is_hardware =
             is_hardware || EMULATE_HARDWARE.load(std::sync::atomic::Ordering::Relaxed);
         let region_for_windows = if reports_window_support {
-            try_register_for_windows(&protection_domain, register)
+            try_register_for_windows(&protection_domain, register_pool)
         } else {
             None
         };
         let (grant_method, pool_region) = match region_for_windows {
-            None => (GrantMethod::Region, register(Access::Local)?),
+            None => (GrantMethod::Region, register_pool(Access::Local)?),
             Some(region) if is_hardware => (GrantMethod::Window, region),
             Some(region) => (GrantMethod::WindowOnRegion, region),
         };
@@ -285,14 +285,16 @@ impl Device {
 
     /// Returns a pool handle that prefers this device's NUMA node.
     pub(super) fn numa_local_pool(&self) -> Pool {
-        self.pool.with_preferred_node(self.numa_node)
+        self.pool.with_preferred_numa_node(self.numa_node)
     }
 
     /// Allocates the message slots of one connection.
     pub(super) fn allocate_message_slots(self: &Arc<Self>) -> io::Result<MessageSlots> {
         let mut message_pool = self.message_pool.lock();
         if message_pool.free_slot_sets.is_empty() {
-            let chunk = Arc::new(MessageChunk::register(&self.protection_domain)?);
+            let chunk = Arc::new(MessageChunk::allocate_and_register(
+                &self.protection_domain,
+            )?);
             message_pool
                 .free_slot_sets
                 .extend((0..CONNECTIONS_PER_CHUNK).map(|index| (chunk.clone(), index)));
@@ -322,7 +324,7 @@ struct MessageChunk {
 }
 
 impl MessageChunk {
-    fn register(protection_domain: &Arc<ProtectionDomain>) -> io::Result<Self> {
+    fn allocate_and_register(protection_domain: &Arc<ProtectionDomain>) -> io::Result<Self> {
         let mapping = SealedMapping::create(
             "tenfour-messages",
             CONNECTIONS_PER_CHUNK * MESSAGE_BYTES_PER_CONNECTION,

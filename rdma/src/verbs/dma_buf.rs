@@ -14,8 +14,8 @@ use std::sync::{Arc, OnceLock};
 type RegisterFn = unsafe extern "C" fn(*mut ibv_pd, u64, usize, u64, c_int, c_int) -> *mut ibv_mr;
 
 fn resolve_register_fn() -> Option<RegisterFn> {
-    static SYMBOL: OnceLock<Option<RegisterFn>> = OnceLock::new();
-    *SYMBOL.get_or_init(|| {
+    static REGISTER_FN: OnceLock<Option<RegisterFn>> = OnceLock::new();
+    *REGISTER_FN.get_or_init(|| {
         // SAFETY: this only looks up a symbol in the loaded libraries.
         let symbol = unsafe { libc::dlsym(libc::RTLD_DEFAULT, c"ibv_reg_dmabuf_mr".as_ptr()) };
         // SAFETY: if the symbol exists, it has this type (libibverbs/verbs.h).
@@ -46,7 +46,7 @@ pub(super) fn register(
     // SAFETY: the protection domain and the file descriptor are live. The kernel checks the range,
     // and keeps the memory alive for as long as the region exists.
     unsafe {
-        let region = register_fn(
+        let raw_mr = register_fn(
             protection_domain.as_ptr(),
             dma_buf_offset,
             length,
@@ -54,6 +54,6 @@ pub(super) fn register(
             fd,
             access.flags(),
         );
-        MemoryRegion::from_raw(region, protection_domain)
+        MemoryRegion::from_raw(raw_mr, protection_domain)
     }
 }

@@ -57,7 +57,7 @@ pub(super) fn device_names() -> io::Result<Vec<String>> {
 /// A protection domain. A queue pair can use only memory that is registered in its own protection
 /// domain.
 pub(super) struct ProtectionDomain {
-    domain: NonNull<ibv_pd>,
+    raw_pd: NonNull<ibv_pd>,
     _device: OpenDevice,
 }
 
@@ -69,15 +69,15 @@ unsafe impl Sync for ProtectionDomain {}
 impl ProtectionDomain {
     pub(super) fn allocate(device: &OpenDevice) -> io::Result<Self> {
         // SAFETY: an open context.
-        let domain = non_null_or_last_os_error(unsafe { ibv_alloc_pd(device.0.as_ptr()) })?;
+        let raw_pd = non_null_or_last_os_error(unsafe { ibv_alloc_pd(device.0.as_ptr()) })?;
         Ok(Self {
-            domain,
+            raw_pd,
             _device: device.clone(),
         })
     }
 
     pub(super) fn as_ptr(&self) -> *mut ibv_pd {
-        self.domain.as_ptr()
+        self.raw_pd.as_ptr()
     }
 }
 
@@ -87,7 +87,7 @@ impl Drop for ProtectionDomain {
         // `Arc`, so all of them are already gone.
         log_if_failed(
             "deallocate a protection domain",
-            check_return_code(unsafe { ibv_dealloc_pd(self.domain.as_ptr()) }),
+            check_return_code(unsafe { ibv_dealloc_pd(self.raw_pd.as_ptr()) }),
         );
     }
 }
@@ -150,8 +150,8 @@ impl Access {
 
 /// A memory registration. The caller must keep the memory itself alive.
 pub(super) struct MemoryRegion {
-    region: NonNull<ibv_mr>,
-    domain: Arc<ProtectionDomain>,
+    raw_mr: NonNull<ibv_mr>,
+    protection_domain: Arc<ProtectionDomain>,
 }
 
 // SAFETY: libibverbs is thread-safe, and the keys never change.
@@ -167,14 +167,16 @@ impl MemoryRegion {
     /// The memory must stay mapped until the region is dropped, and its owners must expect the
     /// device to access it.
     pub(super) unsafe fn register(
-        domain: &Arc<ProtectionDomain>,
+        protection_domain: &Arc<ProtectionDomain>,
         start_ptr: *mut u8,
         bytes: usize,
         iova: u64,
         access: Access,
     ) -> io::Result<Self> {
         // SAFETY: guaranteed by the caller.
-        unsafe { Self::register_with_flags(domain, start_ptr, bytes, iova, access.flags()) }
+        unsafe {
+            Self::register_with_flags(protection_domain, start_ptr, bytes, iova, access.flags())
+        }
     }
 
     /// Like `register`, but with PCIe relaxed ordering, which lets the device write bytes in any
@@ -186,7 +188,7 @@ impl MemoryRegion {
     /// # Safety
     /// As for [`MemoryRegion::register`].
     pub(super) unsafe fn register_with_relaxed_ordering(
-        domain: &Arc<ProtectionDomain>,
+        protection_domain: &Arc<ProtectionDomain>,
         start_ptr: *mut u8,
         bytes: usize,
         iova: u64,
@@ -195,15 +197,15 @@ impl MemoryRegion {
         let relaxed_flags = access.flags() | RELAXED_ORDERING;
         // SAFETY: guaranteed by the caller.
         unsafe {
-            Self::register_with_flags(domain, start_ptr, bytes, iova, relaxed_flags)
-                .or_else(|_| Self::register(domain, start_ptr, bytes, iova, access))
+            Self::register_with_flags(protection_domain, start_ptr, bytes, iova, relaxed_flags)
+                .or_else(|_| Self::register(protection_domain, start_ptr, bytes, iova, access))
         }
     }
 
     /// # Safety
     /// As for [`MemoryRegion::register`].
     unsafe fn register_with_flags(
-        domain: &Arc<ProtectionDomain>,
+        protection_domain: &Arc<ProtectionDomain>,
         start_ptr: *mut u8,
         bytes: usize,
         iova: u64,
@@ -211,9 +213,9 @@ impl MemoryRegion {
     ) -> io::Result<Self> {
         count_firmware_command();
         // SAFETY: the domain is live, and the caller guarantees that the memory is valid.
-        let region = unsafe {
+        let raw_mr = unsafe {
             ibv_reg_mr_iova(
-                domain.as_ptr(),
+                protection_domain.as_ptr(),
                 start_ptr.cast::<c_void>(),
                 bytes,
                 iova,
@@ -221,40 +223,40 @@ impl MemoryRegion {
             )
         };
         // SAFETY: a region of this domain, or null.
-        unsafe { Self::from_raw(region, domain) }
+        unsafe { Self::from_raw(raw_mr, protection_domain) }
     }
 
-    /// Takes ownership of a region that libibverbs returned. If `region` is null, returns the last
+    /// Takes ownership of a region that libibverbs returned. If `raw_mr` is null, returns the last
     /// OS error.
     ///
     /// # Safety
-    /// `region` must be null, or a region of `domain` with no other owner.
+    /// `raw_mr` must be null, or a region of `protection_domain` with no other owner.
     pub(super) unsafe fn from_raw(
-        region: *mut ibv_mr,
-        domain: &Arc<ProtectionDomain>,
+        raw_mr: *mut ibv_mr,
+        protection_domain: &Arc<ProtectionDomain>,
     ) -> io::Result<Self> {
         Ok(Self {
-            region: non_null_or_last_os_error(region)?,
-            domain: domain.clone(),
+            raw_mr: non_null_or_last_os_error(raw_mr)?,
+            protection_domain: protection_domain.clone(),
         })
     }
 
     pub(super) fn local_key(&self) -> u32 {
         // SAFETY: a live region.
-        unsafe { (*self.region.as_ptr()).lkey }
+        unsafe { (*self.raw_mr.as_ptr()).lkey }
     }
 
     pub(super) fn remote_key(&self) -> u32 {
         // SAFETY: a live region.
-        unsafe { (*self.region.as_ptr()).rkey }
+        unsafe { (*self.raw_mr.as_ptr()).rkey }
     }
 
     pub(super) fn as_ptr(&self) -> *mut ibv_mr {
-        self.region.as_ptr()
+        self.raw_mr.as_ptr()
     }
 
-    pub(super) fn belongs_to(&self, domain: &Arc<ProtectionDomain>) -> bool {
-        Arc::ptr_eq(&self.domain, domain)
+    pub(super) fn belongs_to(&self, protection_domain: &Arc<ProtectionDomain>) -> bool {
+        Arc::ptr_eq(&self.protection_domain, protection_domain)
     }
 
     /// Deregisters the memory. On success, no access to the memory is in progress, and later
@@ -263,10 +265,10 @@ impl MemoryRegion {
         let this = ManuallyDrop::new(self);
         // SAFETY: we registered the region, and it is deregistered only once: `ManuallyDrop`
         // prevents `drop` from running if this call succeeds.
-        match check_return_code(unsafe { ibv_dereg_mr(this.region.as_ptr()) }) {
+        match check_return_code(unsafe { ibv_dereg_mr(this.raw_mr.as_ptr()) }) {
             Ok(()) => {
                 // SAFETY: the field is read once, and the value it came from is never used again.
-                drop(unsafe { std::ptr::read(&raw const this.domain) });
+                drop(unsafe { std::ptr::read(&raw const this.protection_domain) });
                 Ok(())
             }
             Err(error) => Err((ManuallyDrop::into_inner(this), error)),
@@ -281,7 +283,7 @@ impl Drop for MemoryRegion {
         // every struct that holds both a window and its region declares the window first.
         log_if_failed(
             "deregister memory",
-            check_return_code(unsafe { ibv_dereg_mr(self.region.as_ptr()) }),
+            check_return_code(unsafe { ibv_dereg_mr(self.raw_mr.as_ptr()) }),
         );
     }
 }
@@ -289,8 +291,8 @@ impl Drop for MemoryRegion {
 /// A type 2 memory window. A work request on a queue pair binds the window to part of a region.
 /// Only the peer of that queue pair can then access that part.
 pub(super) struct MemoryWindow {
-    window: NonNull<ibv_mw>,
-    _domain: Arc<ProtectionDomain>,
+    raw_mw: NonNull<ibv_mw>,
+    _protection_domain: Arc<ProtectionDomain>,
 }
 
 // SAFETY: libibverbs is thread-safe.
@@ -300,33 +302,34 @@ unsafe impl Send for MemoryWindow {}
 unsafe impl Sync for MemoryWindow {}
 
 impl MemoryWindow {
-    pub(super) fn allocate(domain: &Arc<ProtectionDomain>) -> io::Result<Self> {
+    pub(super) fn allocate(protection_domain: &Arc<ProtectionDomain>) -> io::Result<Self> {
         count_firmware_command();
         // SAFETY: a live domain.
-        let window = unsafe { ibv_alloc_mw(domain.as_ptr(), ibv_mw_type::IBV_MW_TYPE_2) };
-        let window = window.ok_or(io::ErrorKind::Unsupported)?;
+        let raw_mw =
+            unsafe { ibv_alloc_mw(protection_domain.as_ptr(), ibv_mw_type::IBV_MW_TYPE_2) };
+        let raw_mw = raw_mw.ok_or(io::ErrorKind::Unsupported)?;
         Ok(Self {
-            window: non_null_or_last_os_error(window)?,
-            _domain: domain.clone(),
+            raw_mw: non_null_or_last_os_error(raw_mw)?,
+            _protection_domain: protection_domain.clone(),
         })
     }
 
     pub(super) fn as_ptr(&self) -> *mut ibv_mw {
-        self.window.as_ptr()
+        self.raw_mw.as_ptr()
     }
 
     /// Returns the remote key from the last bind, or from the allocation if the window was never
     /// bound.
     pub(super) fn key(&self) -> u32 {
         // SAFETY: a live window.
-        unsafe { (*self.window.as_ptr()).rkey }
+        unsafe { (*self.raw_mw.as_ptr()).rkey }
     }
 
     /// Stores the remote key of the last bind in the `ibv_mw`. libibverbs does not update that
     /// field itself, but uses it to identify the window in the next bind.
     pub(super) fn set_remote_key(&self, remote_key: u32) {
         // SAFETY: a live window with a single owner; no outstanding work request refers to it.
-        unsafe { (*self.window.as_ptr()).rkey = remote_key }
+        unsafe { (*self.raw_mw.as_ptr()).rkey = remote_key }
     }
 }
 
@@ -337,14 +340,14 @@ impl Drop for MemoryWindow {
         // in progress or can succeed.
         log_if_failed(
             "deallocate a memory window",
-            check_return_code(unsafe { ibv_dealloc_mw(self.window.as_ptr()) }),
+            check_return_code(unsafe { ibv_dealloc_mw(self.raw_mw.as_ptr()) }),
         );
     }
 }
 
 /// The channel that delivers completion queue events.
 pub(super) struct CompletionChannel {
-    channel: NonNull<ibv_comp_channel>,
+    raw_channel: NonNull<ibv_comp_channel>,
     _device: OpenDevice,
 }
 
@@ -356,10 +359,10 @@ unsafe impl Sync for CompletionChannel {}
 impl CompletionChannel {
     pub(super) fn create(device: &OpenDevice) -> io::Result<Self> {
         // SAFETY: an open context.
-        let channel =
+        let raw_channel =
             non_null_or_last_os_error(unsafe { ibv_create_comp_channel(device.0.as_ptr()) })?;
         let channel = Self {
-            channel,
+            raw_channel,
             _device: device.clone(),
         };
         set_non_blocking(channel.as_fd())?;
@@ -369,14 +372,19 @@ impl CompletionChannel {
     /// Consumes and acknowledges one event. Returns the `queue_number` of the completion queue that
     /// raised it (see `CompletionQueue::create`), or `None` if no event is pending.
     pub(super) fn take_event(&self) -> Option<usize> {
-        let (mut queue, mut queue_number) = (null_mut(), null_mut());
+        let (mut raw_cq, mut queue_number) = (null_mut(), null_mut());
         // SAFETY: the channel is live. An event's queue cannot be destroyed until the event is
         // acknowledged, which happens immediately.
         unsafe {
-            if ibv_get_cq_event(self.channel.as_ptr(), &raw mut queue, &raw mut queue_number) != 0 {
+            if ibv_get_cq_event(
+                self.raw_channel.as_ptr(),
+                &raw mut raw_cq,
+                &raw mut queue_number,
+            ) != 0
+            {
                 return None;
             }
-            ibv_ack_cq_events(queue, 1);
+            ibv_ack_cq_events(raw_cq, 1);
         }
         Some(queue_number as usize)
     }
@@ -385,7 +393,7 @@ impl CompletionChannel {
 impl AsFd for CompletionChannel {
     fn as_fd(&self) -> BorrowedFd<'_> {
         // SAFETY: a live channel, which owns its descriptor.
-        unsafe { BorrowedFd::borrow_raw((*self.channel.as_ptr()).fd) }
+        unsafe { BorrowedFd::borrow_raw((*self.raw_channel.as_ptr()).fd) }
     }
 }
 
@@ -395,13 +403,13 @@ impl Drop for CompletionChannel {
         // of them are already gone.
         log_if_failed(
             "destroy a completion channel",
-            check_return_code(unsafe { ibv_destroy_comp_channel(self.channel.as_ptr()) }),
+            check_return_code(unsafe { ibv_destroy_comp_channel(self.raw_channel.as_ptr()) }),
         );
     }
 }
 
 pub(super) struct CompletionQueue {
-    queue: NonNull<ibv_cq>,
+    raw_cq: NonNull<ibv_cq>,
     _channel: Arc<CompletionChannel>,
 }
 
@@ -421,29 +429,29 @@ impl CompletionQueue {
     ) -> io::Result<Self> {
         // SAFETY: the context is open and the channel is live. `queue_number` is passed as the
         // opaque context pointer, which is never dereferenced.
-        let queue = unsafe {
+        let raw_cq = unsafe {
             ibv_create_cq(
                 context.0.as_ptr(),
                 capacity as c_int,
                 queue_number as *mut c_void,
-                channel.channel.as_ptr(),
+                channel.raw_channel.as_ptr(),
                 completion_vector as c_int,
             )
         };
         Ok(Self {
-            queue: non_null_or_last_os_error(queue)?,
+            raw_cq: non_null_or_last_os_error(raw_cq)?,
             _channel: channel.clone(),
         })
     }
 
     pub(super) fn as_ptr(&self) -> *mut ibv_cq {
-        self.queue.as_ptr()
+        self.raw_cq.as_ptr()
     }
 
     /// Requests an event for the next completion.
     pub(super) fn arm(&self) -> io::Result<()> {
         // SAFETY: a live queue.
-        check_return_code(unsafe { ibv_req_notify_cq(self.queue.as_ptr(), 0) })
+        check_return_code(unsafe { ibv_req_notify_cq(self.raw_cq.as_ptr(), 0) })
     }
 
     /// Polls completions into `completions`, and returns how many it stored.
@@ -451,7 +459,7 @@ impl CompletionQueue {
         // SAFETY: a live queue, and `completions` has space for the requested count.
         let completion_count = unsafe {
             ibv_poll_cq(
-                self.queue.as_ptr(),
+                self.raw_cq.as_ptr(),
                 completions.len() as i32,
                 completions.as_mut_ptr(),
             )
@@ -467,7 +475,7 @@ impl Drop for CompletionQueue {
         // it returned.
         log_if_failed(
             "destroy a completion queue",
-            check_return_code(unsafe { ibv_destroy_cq(self.queue.as_ptr()) }),
+            check_return_code(unsafe { ibv_destroy_cq(self.raw_cq.as_ptr()) }),
         );
     }
 }

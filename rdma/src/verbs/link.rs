@@ -29,7 +29,7 @@ use super::cm::CmEndpoint;
 use super::completion::{CompletionHandler, CqReservation};
 use super::device::{Device, MessageSlots};
 use super::ffi::MemoryWindow;
-use super::message::{Bye, FRAGMENT_BYTES};
+use super::message::{Bye, FRAGMENT_BYTES_MAX};
 use super::queue_pair::{DeviceQueuePair, LocalBuffer};
 use crate::OperationError;
 use crate::engine::grants::ADDRESS_BASE;
@@ -83,7 +83,7 @@ pub(crate) struct VerbsLink {
 impl VerbsLink {
     /// Creates the link for a new queue pair. Nothing may have been posted to `device_qp` yet.
     pub(super) fn new(
-        engine_qp: QueuePair,
+        queue_pair: QueuePair,
         device: &Arc<Device>,
         cm_endpoint: CmEndpoint,
         cq_reservation: CqReservation,
@@ -93,7 +93,7 @@ impl VerbsLink {
     ) -> Arc<Self> {
         let connection_number = device.completion_handlers.allocate_connection_number();
         let link = Arc::new_cyclic(|weak_self| Self {
-            pair: engine_qp,
+            pair: queue_pair,
             shutdown: ShutdownSignal::default(),
             number: connection_number,
             state: Mutex::new(State::new(initial_credits)),
@@ -146,10 +146,10 @@ impl VerbsLink {
                     work_requests
                         .into_iter()
                         .enumerate()
-                        .map(|(i, data)| QueuedRequest {
+                        .map(|(i, data_request)| QueuedRequest {
                             operation_sequence: last_sequence_number,
                             signalled: is_signalled && i + 1 == request_count,
-                            data,
+                            data: data_request,
                         });
                 state.data_queue.extend(queued_requests);
             }
@@ -214,9 +214,9 @@ impl VerbsLink {
                 }]
             }
             Operation::Send { message } => (0..message.len())
-                .step_by(FRAGMENT_BYTES)
+                .step_by(FRAGMENT_BYTES_MAX)
                 .map(|start| {
-                    let end = message.len().min(start + FRAGMENT_BYTES);
+                    let end = message.len().min(start + FRAGMENT_BYTES_MAX);
                     DataRequest::SendFragment {
                         bytes: message.slice(start..end),
                         is_last: end == message.len(),
@@ -307,7 +307,7 @@ impl VerbsLink {
 
     fn on_send_completion(&self, request_number: u32, completion_status: status::Type) {
         let is_error = completion_status != status::IBV_WC_SUCCESS;
-        let (mut last_completed_sequence, mut has_operation_failed, mut closed_windows) =
+        let (mut last_completed_sequence, mut has_operation_failed, mut invalidated_windows) =
             (0, false, Vec::new());
         {
             let mut state = self.state.lock();
@@ -322,19 +322,20 @@ impl VerbsLink {
                     break;
                 };
                 state.oldest_posted_request_number += 1;
-                let has_failed = is_error && i == completed_index;
-                let is_failed_operation =
-                    has_failed && matches!(posted_request.kind, PostedRequestKind::Data);
-                has_operation_failed |= is_failed_operation;
-                last_completed_sequence = last_completed_sequence.max(if is_failed_operation {
+                let has_request_failed = is_error && i == completed_index;
+                let is_failed_data_request =
+                    has_request_failed && matches!(posted_request.kind, PostedRequestKind::Data);
+                has_operation_failed |= is_failed_data_request;
+                last_completed_sequence = last_completed_sequence.max(if is_failed_data_request {
                     posted_request.operation_sequence - 1
                 } else {
                     posted_request.completes_through_sequence
                 });
-                closed_windows.extend(state.release_request_resources(posted_request, !has_failed));
+                invalidated_windows
+                    .extend(state.release_request_resources(posted_request, !has_request_failed));
             }
         }
-        closed_windows
+        invalidated_windows
             .into_iter()
             .for_each(|window| window.finish(self));
         // A SEND that was split into fragments is complete only when its last fragment has

@@ -16,7 +16,7 @@
 //! - Bytes 6..8: initial credits.
 //! - Bytes 8..12: zero.
 //!
-//! A message longer than `FRAGMENT_BYTES` is sent as consecutive fragments.
+//! A message longer than `FRAGMENT_BYTES_MAX` is sent as consecutive fragments.
 //!
 //! Each fragment consumes one of the peer's posted receives, and so needs one flow-control credit.
 //! The same holds for each WRITE with immediate data. No credit is needed to return credits or to
@@ -26,10 +26,10 @@ use crate::OperationError;
 
 pub(super) const HEADER_BYTES: usize = 8;
 /// Maximum payload of one fragment.
-pub(super) const FRAGMENT_BYTES: usize = 4096;
+pub(super) const FRAGMENT_BYTES_MAX: usize = 4096;
 /// Size of one message slot. A slot is the buffer for one receive, or for one SEND that is too long
 /// to send inline.
-pub(super) const SLOT_BYTES: usize = HEADER_BYTES + FRAGMENT_BYTES;
+pub(super) const SLOT_BYTES: usize = HEADER_BYTES + FRAGMENT_BYTES_MAX;
 pub(super) const GREETING_BYTES: usize = 12;
 
 const GREETING_MAGIC: [u8; 4] = *b"10-4";
@@ -47,7 +47,9 @@ pub(super) struct Header {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Kind {
     /// The payload is a fragment of a message.
-    Fragment { is_last: bool },
+    Fragment {
+        is_last: bool,
+    },
     Credits,
     /// The connection's final SEND.
     Bye(Bye),

@@ -57,7 +57,7 @@ pub(super) enum WorkRequestKind {
         bytes: [u8; INLINE_SEND_BYTES_MAX],
         length: usize,
     },
-    Bind(Arc<WindowBinding>),
+    BindWindow(Arc<WindowBinding>),
     /// Invalidates the memory window with this key.
     Invalidate {
         key: u32,
@@ -82,7 +82,7 @@ impl WorkRequest {
             }
             WorkRequestKind::Read { .. }
             | WorkRequestKind::SendInline { .. }
-            | WorkRequestKind::Bind(_)
+            | WorkRequestKind::BindWindow(_)
             | WorkRequestKind::Invalidate { .. } => 0,
         }
     }
@@ -109,7 +109,7 @@ impl DeviceQueuePair {
     ) -> io::Result<Self> {
         // SAFETY: a plain struct of integers and pointers, for which all zeros is valid.
         let mut attributes = unsafe { zeroed::<ibv_qp_init_attr>() };
-        attributes.send_cq = cq_reservation.queue.queue.as_ptr();
+        attributes.send_cq = cq_reservation.shared_queue.queue.as_ptr();
         attributes.recv_cq = attributes.send_cq;
         attributes.cap.max_send_wr = (DATA_REQUESTS_MAX + CONTROL_REQUESTS_MAX) as u32;
         attributes.cap.max_recv_wr = RECEIVE_SLOT_COUNT as u32;
@@ -165,7 +165,7 @@ impl DeviceQueuePair {
     }
 
     /// Returns whether the queue pair is in the error state or destroyed.
-    pub(super) fn is_in_error(&self) -> bool {
+    pub(super) fn is_in_error_state(&self) -> bool {
         let pointers = self.0.read();
         let Some(pointers) = pointers.as_ref() else {
             return true;
@@ -173,13 +173,13 @@ impl DeviceQueuePair {
         // SAFETY: plain structs, for which all zeros is valid; the library fills them in.
         let (mut attributes, mut init_attributes) =
             unsafe { (zeroed::<ibv_qp_attr>(), zeroed::<ibv_qp_init_attr>()) };
-        let mask = ibv_qp_attr_mask::IBV_QP_STATE.0 as i32;
+        let attribute_mask = ibv_qp_attr_mask::IBV_QP_STATE.0 as i32;
         // SAFETY: a live queue pair and structures of the right types.
         let return_code = unsafe {
             ibv_query_qp(
                 pointers.qp.as_ptr(),
                 &raw mut attributes,
-                mask,
+                attribute_mask,
                 &raw mut init_attributes,
             )
         };
@@ -205,13 +205,13 @@ impl DeviceQueuePair {
         // SAFETY: plain structs, for which all zeros is valid; the library fills them in.
         let (mut attributes, mut init_attributes) =
             unsafe { (zeroed::<ibv_qp_attr>(), zeroed::<ibv_qp_init_attr>()) };
-        let mask = ibv_qp_attr_mask::IBV_QP_AV.0 as i32;
+        let attribute_mask = ibv_qp_attr_mask::IBV_QP_AV.0 as i32;
         // SAFETY: a live queue pair and structures of the right types.
         check_return_code(unsafe {
             ibv_query_qp(
                 qp.as_ptr(),
                 &raw mut attributes,
-                mask,
+                attribute_mask,
                 &raw mut init_attributes,
             )
         })
@@ -278,9 +278,9 @@ pub(super) unsafe fn enter_error_state(qp: NonNull<ibv_qp>) {
     // SAFETY: a plain struct of integers.
     let mut attributes = unsafe { zeroed::<ibv_qp_attr>() };
     attributes.qp_state = ibv_qp_state::IBV_QPS_ERR;
-    let mask = ibv_qp_attr_mask::IBV_QP_STATE.0 as i32;
+    let attribute_mask = ibv_qp_attr_mask::IBV_QP_STATE.0 as i32;
     // SAFETY: a live queue pair and a structure of the right type.
-    let return_code = unsafe { ibv_modify_qp(qp.as_ptr(), &raw mut attributes, mask) };
+    let return_code = unsafe { ibv_modify_qp(qp.as_ptr(), &raw mut attributes, attribute_mask) };
     if let Err(error) = check_return_code(return_code) {
         tracing::debug!(%error, "failed to move a queue pair to the error state");
     }
@@ -300,7 +300,7 @@ fn to_sge(request: &WorkRequest) -> ibv_sge {
             length: *length as u32,
             lkey: 0,
         },
-        WorkRequestKind::Bind(_) | WorkRequestKind::Invalidate { .. } => ibv_sge {
+        WorkRequestKind::BindWindow(_) | WorkRequestKind::Invalidate { .. } => ibv_sge {
             addr: 0,
             length: 0,
             lkey: 0,
@@ -356,7 +356,7 @@ unsafe fn to_send_wr(request: &WorkRequest, sge: &mut ibv_sge) -> ibv_send_wr {
             send_wr.opcode = ibv_wr_opcode::IBV_WR_LOCAL_INV;
             send_wr.imm_data_invalidated_rkey_union.invalidated_rkey = *key;
         }
-        WorkRequestKind::Bind(binding) => {
+        WorkRequestKind::BindWindow(binding) => {
             send_wr.opcode = ibv_wr_opcode::IBV_WR_BIND_MW;
             send_wr.bind_mw_tso_union.bind_mw = bind_mw_t {
                 mw: binding.window_pointer(),

@@ -84,19 +84,19 @@ fn create_link(
     let device = devices.get_or_open(device_context)?;
     let cq_reservation = device.reserve_cq_entries(COMPLETIONS_MAX)?;
     let message_slots = device.allocate_message_slots()?;
-    let device_queue_pair = DeviceQueuePair::create(&device, &cm_endpoint.id, &cq_reservation)?;
-    let mut connection_state = local_end.new_unconnected_queue_pair();
-    connection_state.pool = device.numa_local_pool();
+    let device_qp = DeviceQueuePair::create(&device, &cm_endpoint.id, &cq_reservation)?;
+    let mut queue_pair = local_end.new_unconnected_queue_pair();
+    queue_pair.pool = device.numa_local_pool();
     let link = VerbsLink::new(
-        connection_state,
+        queue_pair,
         &device,
         cm_endpoint,
         cq_reservation,
-        device_queue_pair,
+        device_qp,
         message_slots,
         u32::from(initial_credits),
     );
-    link.post_receives()?;
+    link.post_all_receives()?;
     link.preallocate_windows();
     Ok(link)
 }
@@ -104,12 +104,12 @@ fn create_link(
 pub(crate) async fn connect(
     local_end: &LocalEnd,
     devices: &DeviceSet,
-    address: SocketAddr,
+    peer_address: SocketAddr,
     private_data: Vec<u8>,
 ) -> Result<Arc<VerbsLink>, ConnectError> {
     let cm_endpoint = CmEndpoint::create()?;
     cm_endpoint
-        .resolve_address_and_route(address, local_end.config.tunables.traffic_class)
+        .resolve_address_and_route(peer_address, local_end.config.tunables.traffic_class)
         .await?;
     let link = create_link(local_end, devices, cm_endpoint, 0)?;
     link.cm_endpoint
@@ -143,7 +143,7 @@ pub(crate) async fn connect(
         .stream
         .write_all(&setup_request_bytes)
         .await?;
-    let setup_response = read_setup(
+    let setup_response = read_setup_message(
         &mut pending_connection,
         &authenticated_session.key,
         Role::Acceptor,
@@ -183,11 +183,11 @@ impl VerbsListener {
         }
         cm_endpoint.set_ack_timeout();
         cm_endpoint.listen(backlog)?;
-        let address = SocketAddr::new(bind_address.ip(), cm_endpoint.local_port());
+        let local_address = SocketAddr::new(bind_address.ip(), cm_endpoint.local_port());
         Ok(Self {
             devices,
             cm_endpoint: Some(cm_endpoint),
-            address,
+            address: local_address,
             backlog,
         })
     }
@@ -299,7 +299,7 @@ pub(crate) async fn accept_and_authenticate(
     let mut pending_connection = PendingConnection::new(link);
     let authenticated_session =
         accept_session(&mut pending_connection.stream, cluster_key, b"fabric").await?;
-    let setup_request = read_setup(
+    let setup_request = read_setup_message(
         &mut pending_connection,
         &authenticated_session.key,
         Role::Initiator,
@@ -358,7 +358,7 @@ pub(crate) async fn write_setup_response(
     Ok(pending_connection.stream.write_all(&bytes).await?)
 }
 
-async fn read_setup(
+async fn read_setup_message(
     pending_connection: &mut PendingConnection,
     session_key: &ClusterKey,
     peer_role: Role,

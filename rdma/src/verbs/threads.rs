@@ -25,19 +25,19 @@ pub(super) fn runtime_for_numa_node(numa_node: Option<usize>) -> io::Result<Hand
             NumaTopology::for_process().cpus_of_node(numa_node)?,
         ))
     });
-    let Some((numa_node, cpus)) = node_and_cpus else {
+    let Some((numa_node, cpu_ids)) = node_and_cpus else {
         return current_runtime();
     };
     let mut runtimes = RUNTIMES_BY_NUMA_NODE.lock();
     if let Some(runtime) = runtimes.get(&numa_node) {
         return Ok(runtime.handle().clone());
     }
-    let runtime = build_pinned_runtime(numa_node, cpus)?;
+    let runtime = build_pinned_runtime(numa_node, cpu_ids)?;
     let handle = runtime.handle().clone();
     runtimes.insert(numa_node, runtime);
     tracing::info!(
         node = numa_node,
-        threads = cpus.len().min(THREADS_PER_NUMA_NODE_MAX),
+        threads = cpu_ids.len().min(THREADS_PER_NUMA_NODE_MAX),
         "started completion polling threads on the RDMA device's NUMA node"
     );
     Ok(handle)

@@ -164,8 +164,9 @@ mod tests {
     /// would need network namespaces.
     #[test]
     fn same_host_is_detected_by_address() {
-        let are_on_same_host =
-            |local: &str, peer: &str| is_same_host(local.parse().unwrap(), peer.parse().unwrap());
+        let are_on_same_host = |local_ip: &str, peer_ip: &str| {
+            is_same_host(local_ip.parse().unwrap(), peer_ip.parse().unwrap())
+        };
         assert!(
             are_on_same_host("127.0.0.1", "127.0.0.2")
                 && are_on_same_host("::1", "::1")

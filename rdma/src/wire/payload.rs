@@ -59,11 +59,11 @@ impl WriteNotice {
     fn decode(bytes: &[u8; WRITE_NOTICE_BYTES]) -> Option<Self> {
         let remote_key = u64::from_le_bytes(*bytes.first_chunk()?);
         let address = u64::from_le_bytes(*bytes.get(8..)?.first_chunk()?);
-        let length = u32::from_le_bytes(*bytes.get(16..)?.first_chunk()?);
+        let length_bytes = u32::from_le_bytes(*bytes.get(16..)?.first_chunk()?);
         Some(Self {
             key: remote_key,
             address,
-            bytes: length,
+            bytes: length_bytes,
             tag: *bytes.last_chunk()?,
         })
     }
@@ -284,17 +284,17 @@ impl EncryptGuard<'_> {
             (_, MessageBody::Immediate(value)) => (2, &value.to_le_bytes()[..]),
             (_, MessageBody::Empty) => (3, &[][..]),
         };
-        let mut bytes = Vec::with_capacity(body_bytes.len() + OVERHEAD_BYTES);
-        bytes.push(kind);
+        let mut message_bytes = Vec::with_capacity(body_bytes.len() + OVERHEAD_BYTES);
+        message_bytes.push(kind);
         notice
             .iter()
-            .for_each(|notice| bytes.extend_from_slice(&notice.encode()));
-        bytes.extend_from_slice(body_bytes);
+            .for_each(|notice| message_bytes.extend_from_slice(&notice.encode()));
+        message_bytes.extend_from_slice(body_bytes);
         let (cipher_key, nonce) = self.0.message_keys.next_key_and_nonce();
         cipher_key
-            .seal_in_place_append_tag(nonce, Aad::empty(), &mut bytes)
+            .seal_in_place_append_tag(nonce, Aad::empty(), &mut message_bytes)
             .expect("a message is within AES-GCM's length limit");
-        bytes
+        message_bytes
     }
 }
 
@@ -306,10 +306,10 @@ mod tests {
 
     fn cipher_pair() -> (PayloadCipher, PayloadCipher) {
         let make_keys = |seed: u8| RecordKeys::new(Prk::new_less_safe(HKDF_SHA256, &[seed; 32]));
-        let make_key_pair = |seed| (make_keys(seed), make_keys(seed + 1));
+        let make_direction_keys = |seed| (make_keys(seed), make_keys(seed + 1));
         (
-            PayloadCipher::new(make_key_pair(1), make_key_pair(3)),
-            PayloadCipher::new(make_key_pair(3), make_key_pair(1)),
+            PayloadCipher::new(make_direction_keys(1), make_direction_keys(3)),
+            PayloadCipher::new(make_direction_keys(3), make_direction_keys(1)),
         )
     }
 

@@ -211,7 +211,7 @@ async fn sixty_four_operations_are_outstanding_in_both_directions(provider: Prov
                              remote_domain: tenfour_rdma::Domain| async move {
         let mut write_completions = Vec::new();
         let mut read_completions = Vec::new();
-        let mut grants = Vec::new();
+        let mut grant_pairs = Vec::new();
         for i in 0..32u64 {
             let write_grant = grant_zeroed_buffer(&remote_end, &remote_domain, 5000).await;
             let source = frozen_buffer(&local_domain, &pseudorandom_bytes(i, 5000));
@@ -235,7 +235,7 @@ async fn sixty_four_operations_are_outstanding_in_both_directions(provider: Prov
                     .await
                     .unwrap(),
             );
-            grants.push((write_grant, read_grant));
+            grant_pairs.push((write_grant, read_grant));
         }
         for (i, read_completion) in read_completions.into_iter().enumerate() {
             assert_eq!(
@@ -253,7 +253,7 @@ async fn sixty_four_operations_are_outstanding_in_both_directions(provider: Prov
                 })
             );
         }
-        for (i, (write_grant, _)) in grants.into_iter().enumerate() {
+        for (i, (write_grant, _)) in grant_pairs.into_iter().enumerate() {
             assert_eq!(
                 &write_grant.seal().await[..],
                 pseudorandom_bytes(i as u64, 5000)
@@ -633,10 +633,13 @@ async fn caller_memory_is_accessed_in_place(provider: Provider) {
         }
         Err(error) => assert_eq!((error, provider), (GrantError::NotShared, Provider::Shm)),
     }
-    let counters = pool.adopted_memory_stats();
+    let adopted_memory_stats = pool.adopted_memory_stats();
     let expected_zero_copy_transfers = if provider == Provider::Verbs { 4 } else { 0 };
     assert_eq!(
-        (counters.adopted_bytes, counters.device_transfers),
+        (
+            adopted_memory_stats.adopted_bytes,
+            adopted_memory_stats.device_transfers
+        ),
         (UNALIGNED_BYTES as u64, expected_zero_copy_transfers)
     );
     drop(source);

@@ -475,7 +475,7 @@ async fn operations_posted_after_a_failed_one_are_flushed(provider: Provider) {
 async fn memory_of_a_dropped_grant_is_never_written_after_its_reuse(provider: Provider) {
     let mut fabric = TestFabric::new(provider).await;
     let source = frozen_buffer(&fabric.client, &[0xbb; 256 << 10]);
-    let new_owner_bytes = vec![0xaa; 15 << 20];
+    let reused_buffer_contents = vec![0xaa; 15 << 20];
     for round in 0..u64::from(scaled_repeat_count(60)) {
         let (client, server) = fabric.connect().await;
         let buffer = fabric.server_domain.pool().lease(256 << 10).await.unwrap();
@@ -506,10 +506,10 @@ async fn memory_of_a_dropped_grant_is_never_written_after_its_reuse(provider: Pr
             );
         }
         let mut reused_buffer = fabric.server_domain.pool().lease(15 << 20).await.unwrap();
-        reused_buffer.copy_from_slice(&new_owner_bytes);
+        reused_buffer.copy_from_slice(&reused_buffer_contents);
         write_burst.await.unwrap();
         assert!(
-            reused_buffer[..] == new_owner_bytes[..],
+            reused_buffer[..] == reused_buffer_contents[..],
             "a late WRITE changed reused memory in round {round}"
         );
     }
@@ -776,7 +776,7 @@ async fn connections_can_be_rejected_or_time_out(provider: Provider) {
     let TestFabric {
         listener,
         server_domain,
-        client,
+        client: client_domain,
         dir: _dir,
         ..
     } = fabric;
@@ -792,14 +792,14 @@ async fn connections_can_be_rejected_or_time_out(provider: Provider) {
         }
     }
     drop(new_listener.expect("the endpoint should be free again"));
-    let mut connect_result = client
+    let mut connect_result = client_domain
         .connect(&server_endpoint, ConnectOptions::default())
         .await;
     for _ in 0..100 {
         if matches!(connect_result, Err(ConnectError::Io(_))) {
             break;
         }
-        connect_result = client
+        connect_result = client_domain
             .connect(&server_endpoint, ConnectOptions::default())
             .await;
     }

@@ -206,8 +206,11 @@ mod verbs {
             )
             .await
             .unwrap();
-            let immediate = write_only_server_qp.next_immediate().await.unwrap();
-            assert_eq!((immediate.value, immediate.bytes), (0xdead_beef, 5000));
+            let received_immediate = write_only_server_qp.next_immediate().await.unwrap();
+            assert_eq!(
+                (received_immediate.value, received_immediate.bytes),
+                (0xdead_beef, 5000)
+            );
             let remote_address = exposed_memory.remote_address();
             assert!(exposed_memory.revoke().unwrap()[..] == data);
             // After `revoke`, the client can no longer write to the memory, although the connection

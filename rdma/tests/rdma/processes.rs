@@ -20,14 +20,14 @@ use tenfour_rdma::{
 const PEER_ENV_VAR: &str = "TENFOUR_FABRIC_PEER";
 const CLUSTER_KEY_BYTES: [u8; 32] = [42; 32];
 
-struct ParentProcess {
+struct ParentWithPeer {
     domain: Domain,
     listener: Listener,
     peer_process: Child,
     _dir: TempDir,
 }
 
-impl ParentProcess {
+impl ParentWithPeer {
     /// Spawns a peer process, and accepts its connection. `role` selects what the peer does, and is
     /// one of "grants", "writes" and "receives".
     async fn spawn_peer(provider: Provider, role: &str, tunables: Tunables) -> (Self, Connection) {
@@ -80,7 +80,7 @@ impl ParentProcess {
     }
 }
 
-impl Drop for ParentProcess {
+impl Drop for ParentWithPeer {
     fn drop(&mut self) {
         let _ = self.peer_process.kill();
         let _ = self.peer_process.wait();
@@ -94,8 +94,8 @@ fn peer() {
     let Ok(peer_spec) = std::env::var(PEER_ENV_VAR) else {
         return;
     };
-    let (role, address) = peer_spec.split_once(' ').unwrap();
-    let endpoint: Endpoint = address.parse().unwrap();
+    let (role, endpoint_text) = peer_spec.split_once(' ').unwrap();
+    let endpoint: Endpoint = endpoint_text.parse().unwrap();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -183,7 +183,7 @@ async fn recv_message(connection: &Connection) -> Bytes {
 
 async fn killed_peer_is_detected_during_transfers(provider: Provider) {
     let (mut parent, connection) =
-        ParentProcess::spawn_peer(provider, "grants", common::tunables()).await;
+        ParentWithPeer::spawn_peer(provider, "grants", common::tunables()).await;
     let write_range = decode_remote_range(&recv_message(&connection).await);
     let read_range = decode_remote_range(&recv_message(&connection).await);
     let source = frozen_buffer(&parent.domain, &pseudorandom_bytes(1, 1 << 20));
@@ -262,7 +262,7 @@ async fn killed_peer_is_detected_during_transfers(provider: Provider) {
 
 async fn memory_granted_to_killed_peer_is_reclaimed(provider: Provider) {
     let (parent, connection) =
-        ParentProcess::spawn_peer(provider, "writes", common::tunables()).await;
+        ParentWithPeer::spawn_peer(provider, "writes", common::tunables()).await;
     let buffer = parent.domain.pool().lease(1 << 20).await.unwrap();
     let grant = connection
         .grant_write(buffer, 0..1 << 20, LONG_GRANT_TTL)
@@ -300,7 +300,7 @@ async fn a_paused_peer_times_out(provider: Provider) {
         return verbs_write_to_a_paused_peer_succeeds_but_sends_fail().await;
     }
     let (parent, connection) =
-        ParentProcess::spawn_peer(provider, "grants", tunables_with_short_timeout()).await;
+        ParentWithPeer::spawn_peer(provider, "grants", tunables_with_short_timeout()).await;
     let write_range = decode_remote_range(&recv_message(&connection).await);
     parent.signal_peer(rustix::process::Signal::STOP);
     tokio::time::sleep(Duration::from_millis(20)).await;
@@ -341,7 +341,7 @@ async fn a_paused_peer_times_out(provider: Provider) {
 #[cfg_attr(not(feature = "verbs"), allow(dead_code))]
 async fn verbs_write_to_a_paused_peer_succeeds_but_sends_fail() {
     let (parent, connection) =
-        ParentProcess::spawn_peer(Provider::Verbs, "grants", common::tunables()).await;
+        ParentWithPeer::spawn_peer(Provider::Verbs, "grants", common::tunables()).await;
     let write_range = decode_remote_range(&recv_message(&connection).await);
     parent.signal_peer(rustix::process::Signal::STOP);
     let source = frozen_buffer(&parent.domain, &pseudorandom_bytes(1, 1 << 20));

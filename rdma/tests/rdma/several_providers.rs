@@ -78,7 +78,7 @@ async fn assert_providers_share_one_pool(providers: &[Provider]) {
             server_domain.pool().free_bytes(),
         );
         let data = pseudorandom_bytes(7, 100_000);
-        let source = frozen_buffer(&client_domain, &data);
+        let source_buffer = frozen_buffer(&client_domain, &data);
         let mut connection_pairs = Vec::new();
         for provider in providers.iter().copied() {
             let (client_end, server_end) =
@@ -94,7 +94,7 @@ async fn assert_providers_share_one_pool(providers: &[Provider]) {
             );
             let grant = grant.unwrap();
             client_end
-                .write(source.clone(), grant.remote(), Some(3))
+                .write(source_buffer.clone(), grant.remote(), Some(3))
                 .await
                 .unwrap();
             server_end.recv().await.unwrap();
@@ -119,7 +119,7 @@ async fn assert_providers_share_one_pool(providers: &[Provider]) {
                 .await
                 .is_err()
         );
-        drop((source, grant, connection_pairs));
+        drop((source_buffer, grant, connection_pairs));
         common::wait_until("all memory returns to the pools", || {
             (
                 client_domain.pool().free_bytes(),
@@ -179,7 +179,7 @@ async fn disabled_provider_is_rejected() {
 /// If a server has several endpoints for one provider, different clients try a different endpoint
 /// first. Each client keeps the other endpoints as fallbacks.
 #[tokio::test]
-async fn peers_rotate_over_endpoints_of_one_provider() {
+async fn clients_spread_over_provider_endpoints() {
     with_step_timeout(async {
         let cluster_key = ClusterKey::generate();
         let (client_domain, server_domain) = (

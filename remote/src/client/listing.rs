@@ -23,7 +23,7 @@ pub struct ListQuery {
     /// The previous page's [`ListingPage::continuation_params`]. If it is not empty, `start_after`
     /// is ignored.
     pub continuation_params: Vec<(&'static str, String)>,
-    pub limit: u32,
+    pub max_keys: u32,
     /// Whether the bucket is being listed in order to import it. If so, the request carries
     /// `IMPORT_HEADER`. A remote tenfour cluster rejects such a request while it is itself still
     /// importing that bucket.
@@ -66,7 +66,7 @@ impl RemoteClient {
             .query(operation_parameter, operation_value)
             .query("encoding-type", "url")
             .query("prefix", &query.prefix)
-            .query("max-keys", &query.limit.to_string())
+            .query("max-keys", &query.max_keys.to_string())
             .optional_query("delimiter", query.delimiter.as_deref())
             .optional_query(
                 start_parameter,
@@ -81,21 +81,21 @@ impl RemoteClient {
         for (name, value) in &query.continuation_params {
             request = request.query(name, value);
         }
-        let listing = parse_listing(
+        let page = parse_listing(
             &request.send().await?.read_text().await?,
             query.with_versions,
         )
         .ok_or_else(|| {
             invalid_response("the XML of the bucket listing is malformed or incomplete")
         })?;
-        if !listing.continuation_params.is_empty()
-            && listing.continuation_params == query.continuation_params
+        if !page.continuation_params.is_empty()
+            && page.continuation_params == query.continuation_params
         {
             return Err(invalid_response(
                 "the bucket listing makes no progress: it returned the same continuation marker twice",
             ));
         }
-        Ok(listing)
+        Ok(page)
     }
 }
 
@@ -155,9 +155,9 @@ fn parse_listing(xml: &str, with_versions: bool) -> Option<ListingPage> {
         "false" => {}
         _ if with_versions => {
             continuation_params.push(("key-marker", decode_key(xml, "NextKeyMarker")?));
-            let version_marker =
+            let version_id_marker =
                 element_text(xml, "NextVersionIdMarker").filter(|id| !id.is_empty());
-            continuation_params.extend(version_marker.map(|id| ("version-id-marker", id)));
+            continuation_params.extend(version_id_marker.map(|id| ("version-id-marker", id)));
         }
         _ => continuation_params.push((
             "continuation-token",
@@ -184,15 +184,15 @@ mod tests {
 
     #[test]
     fn delete_markers_sort_among_versions() {
-        let listing = parse_listing(VERSIONS_PAGE_XML, true).unwrap();
-        let keys_and_marker_flags: Vec<_> = listing
+        let page = parse_listing(VERSIONS_PAGE_XML, true).unwrap();
+        let keys_and_marker_flags: Vec<_> = page
             .versions
             .iter()
             .map(|version| (version.key.as_str(), version.is_delete_marker))
             .collect();
         assert_eq!(keys_and_marker_flags, [("a b+", true), ("a b+", false)]);
         assert_eq!(
-            listing.continuation_params,
+            page.continuation_params,
             [
                 ("key-marker", "a b+".to_owned()),
                 ("version-id-marker", "1".to_owned())

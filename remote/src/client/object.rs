@@ -110,9 +110,9 @@ impl RemoteClient {
                 "the XML of the GetObjectTagging response is malformed or incomplete",
             ));
         }
-        let parse_tag = |tag| {
+        let parse_tag = |tag_xml| {
             ["Key", "Value"]
-                .map(|name| element_text(tag, name).unwrap_or_default())
+                .map(|name| element_text(tag_xml, name).unwrap_or_default())
                 .into()
         };
         Ok(element_contents(&xml, "Tag").map(parse_tag).collect())

@@ -29,21 +29,21 @@ use tenfour_types::{BucketId, CommandId, ConfigVersion, Headers, LeaseId, Object
 const CLEAR_TOMBSTONES_ATTEMPTS_MAX: usize = 100;
 /// A large object is copied with a multipart upload. If that upload was started for a client
 /// request, it counts as abandoned at this age.
-const ABANDONED_AFTER_MS: u64 = 24 * 60 * 60 * 1000;
+const ABANDONED_UPLOAD_AGE_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// Selects which of the import's multipart uploads to abort.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum UploadSelection {
     All,
     /// The uploads left by earlier runs of the background job, and any upload older than
-    /// `ABANDONED_AFTER_MS`. Younger uploads that were started for a client request are kept,
+    /// `ABANDONED_UPLOAD_AGE_MS`. Younger uploads that were started for a client request are kept,
     /// because they may still be in progress on another gateway.
     Abandoned,
 }
 
 impl UploadSelection {
     fn includes_upload(self, headers: &Headers, age_ms: u64) -> bool {
-        self == Self::All || headers.get(JOB_HEADER).is_some() || age_ms >= ABANDONED_AFTER_MS
+        self == Self::All || headers.get(JOB_HEADER).is_some() || age_ms >= ABANDONED_UPLOAD_AGE_MS
     }
 }
 
@@ -214,14 +214,15 @@ impl Import {
                 };
                 resume_after = Some((last_upload.key.clone(), Some(last_upload.upload)));
                 for listed_upload in &uploads {
-                    self.abort_if_imported(listed_upload, selection).await?;
+                    self.abort_if_import_upload(listed_upload, selection)
+                        .await?;
                 }
             }
         }
         Ok(())
     }
 
-    async fn abort_if_imported(
+    async fn abort_if_import_upload(
         &self,
         listed_upload: &UploadView,
         selection: UploadSelection,
@@ -262,7 +263,9 @@ mod tests {
         let on_demand_headers = Headers::default();
         assert!(UploadSelection::Abandoned.includes_upload(&job_headers, 0));
         assert!(!UploadSelection::Abandoned.includes_upload(&on_demand_headers, 60_000));
-        assert!(UploadSelection::Abandoned.includes_upload(&on_demand_headers, ABANDONED_AFTER_MS));
+        assert!(
+            UploadSelection::Abandoned.includes_upload(&on_demand_headers, ABANDONED_UPLOAD_AGE_MS)
+        );
         assert!(UploadSelection::All.includes_upload(&on_demand_headers, 0));
     }
 }

@@ -7,10 +7,10 @@
 //! If the source has neither a checksum nor an MD5 for the object, the object is read a second
 //! time. Both reads must have the same checksum.
 //!
-//! `Pace` limits the transfer rate and memory use of the copies.
+//! `TransferLimiter` limits the transfer rate and memory use of the copies.
 
 use super::history::SourceVersion;
-use super::pace::Pace;
+use super::pace::TransferLimiter;
 use super::{CleanupAuthorizer, Import, ImportError};
 use crate::client::{Method, ObjectHead, RemoteClient, RemoteError, Request, Response};
 use bytes::Bytes;
@@ -107,7 +107,7 @@ impl SourceObject<'_> {
 
     /// Copies the version into the local bucket. Succeeds without storing it if it has already been
     /// imported, or if its key has a tombstone. A tombstone marks a key that was deleted locally.
-    pub(super) async fn copy_to_local(&self, pace: &Pace) -> Result<(), ImportError> {
+    pub(super) async fn copy_to_local(&self, limiter: &TransferLimiter) -> Result<(), ImportError> {
         let result = match self.version.etag.and_then(|etag| etag.parts) {
             _ if self.version.is_delete_marker => {
                 self.version_identity()
@@ -116,17 +116,17 @@ impl SourceObject<'_> {
                 Ok(())
             }
             Some(part_count) if self.can_read_parts(part_count).await? => {
-                match self.copy_parts(part_count, &[], pace).await {
+                match self.copy_parts(part_count, &[], limiter).await {
                     // MinIO cannot serve every part by number if the original upload skipped some
                     // part numbers. Fall back to byte ranges.
                     Err(ImportError::Source(error)) if error.status() == Some(416) => {
                         let range_headers = self.fetch_part_ranges(part_count).await?;
-                        self.copy_parts(part_count, &range_headers, pace).await
+                        self.copy_parts(part_count, &range_headers, limiter).await
                     }
                     result => result,
                 }
             }
-            _ => self.copy_with_single_put(pace).await,
+            _ => self.copy_with_single_put(limiter).await,
         };
         match result {
             Err(ImportError::Local(
@@ -221,13 +221,13 @@ impl SourceObject<'_> {
         }
     }
 
-    async fn copy_with_single_put(&self, pace: &Pace) -> Result<(), ImportError> {
+    async fn copy_with_single_put(&self, limiter: &TransferLimiter) -> Result<(), ImportError> {
         if self.version.size > PUT_BYTES_MAX {
             return Err(ImportError::Rejected(
                 "the object is larger than 5 GiB and cannot be read in parts; re-upload it to the source as a multipart upload".to_owned(),
             ));
         }
-        let _permit = pace.reserve_memory(self.version.size).await;
+        let _permit = limiter.reserve_memory(self.version.size).await;
         let response = self.conditional_request(Method::GET).send().await?;
         let mut head = ObjectHead::parse(&response)?;
         self.fetch_tags_if_any(&mut head).await?;
@@ -237,9 +237,9 @@ impl SourceObject<'_> {
             response,
             self.version.size,
             expected_digests.checksum_kinds(),
-            pace,
+            limiter,
         );
-        download.verification = Some((self, expected_digests));
+        download.pending_verification = Some((self, expected_digests));
         let destination = WriteDestination::Object {
             key: self.key.clone(),
             headers,
@@ -273,7 +273,7 @@ impl SourceObject<'_> {
         &self,
         part_count: u32,
         range_headers: &[String],
-        pace: &Pace,
+        limiter: &TransferLimiter,
     ) -> Result<(), ImportError> {
         let head = self.fetch_head_and_tags().await?;
         let (headers, encryption) = self.prepare_headers_and_encryption(&head).await?;
@@ -312,13 +312,15 @@ impl SourceObject<'_> {
                             .map(String::as_str),
                         &encryption,
                         expected_digests.checksum_kinds(),
-                        pace,
+                        limiter,
                     )
                 })
                 .buffered(CONCURRENT_PARTS)
                 .try_collect()
                 .await?;
-            let object_summary = self.verify_parts(&parts, &expected_digests, pace).await?;
+            let object_summary = self
+                .verify_parts(&parts, &expected_digests, limiter)
+                .await?;
             self.complete_upload(upload_id, &parts, object_summary, headers, &encryption)
                 .await
         }
@@ -337,9 +339,9 @@ impl SourceObject<'_> {
         range_header: Option<&str>,
         encryption: &WriteEncryption,
         checksum_kinds: Vec<ChecksumKind>,
-        pace: &Pace,
+        limiter: &TransferLimiter,
     ) -> Result<(PartRef, BodySummary), ImportError> {
-        let _permit = pace
+        let _permit = limiter
             .reserve_memory(self.version.size / u64::from(part_count))
             .await;
         let request = match range_header {
@@ -357,7 +359,7 @@ impl SourceObject<'_> {
             upload_id,
             part_number,
         };
-        let mut download = Download::new(response, part_bytes, checksum_kinds, pace);
+        let mut download = Download::new(response, part_bytes, checksum_kinds, limiter);
         let put_result = self
             .store_download(encryption, destination, &mut download)
             .await?;
@@ -378,7 +380,7 @@ impl SourceObject<'_> {
         &self,
         computed_summary: BodySummary,
         expected_digests: &ExpectedDigests,
-        pace: &Pace,
+        limiter: &TransferLimiter,
     ) -> Result<BodySummary, ImportError> {
         let etag = computed_summary.etag;
         let (checksums, is_verified) =
@@ -390,7 +392,7 @@ impl SourceObject<'_> {
                 )
             })?;
             let response = self.conditional_request(Method::GET).send().await?;
-            compare_second_read(response, checksum, pace).await?;
+            verify_second_read(response, checksum, limiter).await?;
         }
         Ok(BodySummary { etag, checksums })
     }
@@ -399,7 +401,7 @@ impl SourceObject<'_> {
         &self,
         parts: &[(PartRef, BodySummary)],
         expected_digests: &ExpectedDigests,
-        pace: &Pace,
+        limiter: &TransferLimiter,
     ) -> Result<BodySummary, ImportError> {
         if parts.iter().map(|(part, _)| part.bytes).sum::<u64>() != self.version.size {
             return Err(ImportError::Rejected(
@@ -440,7 +442,7 @@ impl SourceObject<'_> {
             etag,
             checksums: computed_checksums,
         };
-        self.verify_object(computed_summary, expected_digests, pace)
+        self.verify_object(computed_summary, expected_digests, limiter)
             .await
     }
 
@@ -537,15 +539,15 @@ fn content_length(response: &Response) -> Result<u64, RemoteError> {
 }
 
 /// Reads the body of a second GET of the object. Fails unless its checksum equals `first_checksum`.
-async fn compare_second_read(
+async fn verify_second_read(
     mut response: Response,
     first_checksum: &Checksum,
-    pace: &Pace,
+    limiter: &TransferLimiter,
 ) -> Result<(), ImportError> {
     let mut hasher = ChecksumHasher::new(first_checksum.kind);
     while let Some(chunk) = response.next_chunk().await? {
         hasher.update(&chunk);
-        pace.throttle(chunk.len()).await;
+        limiter.throttle(chunk.len()).await;
     }
     if hasher.finish().value != first_checksum.value {
         return Err(ImportError::Rejected(
@@ -623,10 +625,10 @@ struct Download<'a> {
     size: u64,
     unread_chunk: Bytes,
     hashers: Option<MultiChecksumHasher>,
-    pace: &'a Pace,
+    limiter: &'a TransferLimiter,
     /// The source object, and the digests to verify once the whole body has been read. `None` when
     /// downloading a part, because parts are verified together after all have been copied.
-    verification: Option<(&'a SourceObject<'a>, ExpectedDigests)>,
+    pending_verification: Option<(&'a SourceObject<'a>, ExpectedDigests)>,
     /// The actual cause of a failed download. It is kept here because the PUT sees only
     /// `SourceError::Truncated`.
     failure_cause: Option<ImportError>,
@@ -637,15 +639,15 @@ impl<'a> Download<'a> {
         response: Response,
         size: u64,
         checksum_kinds: Vec<ChecksumKind>,
-        pace: &'a Pace,
+        limiter: &'a TransferLimiter,
     ) -> Self {
         Self {
             response,
             size,
             unread_chunk: Bytes::new(),
             hashers: Some(MultiChecksumHasher::new(checksum_kinds)),
-            pace,
-            verification: None,
+            limiter,
+            pending_verification: None,
             failure_cause: None,
         }
     }
@@ -664,7 +666,9 @@ impl<'a> Download<'a> {
                 Ok(None) => break,
                 Err(error) => return Err(self.record_failure(error)),
             }
-            self.pace.throttle_and_count(self.unread_chunk.len()).await;
+            self.limiter
+                .throttle_and_count(self.unread_chunk.len())
+                .await;
         }
         Ok(())
     }
@@ -721,11 +725,11 @@ impl ObjectSource for Download<'_> {
             .map(|hashers| hashers.finish(&digests))
             .unwrap_or_default();
         let computed_summary = BodySummary { etag, checksums };
-        let Some((source_object, expected_digests)) = self.verification.take() else {
+        let Some((source_object, expected_digests)) = self.pending_verification.take() else {
             return Ok(computed_summary);
         };
         let result = source_object
-            .verify_object(computed_summary, &expected_digests, self.pace)
+            .verify_object(computed_summary, &expected_digests, self.limiter)
             .await;
         result.map_err(|error| self.record_failure(error))
     }
@@ -759,12 +763,12 @@ mod tests {
     async fn second_read_must_match_the_first() {
         let mut hasher = ChecksumHasher::new(ChecksumKind::Crc64Nvme);
         hasher.update(b"first");
-        let (checksum, pace) = (hasher.finish(), Pace::new(None));
+        let (checksum, limiter) = (hasher.finish(), TransferLimiter::new(None));
         let intact_result =
-            compare_second_read(mock_response("first").await, &checksum, &pace).await;
+            verify_second_read(mock_response("first").await, &checksum, &limiter).await;
         assert!(intact_result.is_ok(), "{intact_result:?}");
         let corrupt_result =
-            compare_second_read(mock_response("fjrst").await, &checksum, &pace).await;
+            verify_second_read(mock_response("fjrst").await, &checksum, &limiter).await;
         assert!(matches!(corrupt_result, Err(ImportError::Rejected(_))));
     }
 

@@ -100,7 +100,7 @@ pub(super) struct SourcePage {
     pub(super) rejected_keys: Vec<(String, ImportError)>,
     pub(super) common_prefixes: Vec<String>,
     /// The last key or common prefix that this page covers. `None` on the last page.
-    pub(super) last_entry: Option<String>,
+    pub(super) resume_after: Option<String>,
 }
 
 impl SourcePage {
@@ -129,7 +129,7 @@ pub(super) struct SourceScan<'a> {
 impl<'a> SourceScan<'a> {
     pub(super) fn new(import: &'a Import, mut query: ListQuery) -> Self {
         query.with_versions &= import.settings.is_versioned;
-        query.limit = query.limit.clamp(1, LIST_KEYS_MAX as u32);
+        query.max_keys = query.max_keys.clamp(1, LIST_KEYS_MAX as u32);
         let start_after = query.start_after.clone();
         let (query, later_queries) = split_at_directories(query);
         Self {
@@ -148,7 +148,7 @@ impl<'a> SourceScan<'a> {
             ListQuery {
                 with_versions: true,
                 start_after,
-                limit: u32::MAX,
+                max_keys: u32::MAX,
                 ..ListQuery::default()
             },
         )
@@ -184,10 +184,10 @@ impl<'a> SourceScan<'a> {
                     .last()
                     .is_none_or(|prefix| *prefix < last_key)
             {
-                let complete_count =
+                let complete_version_count =
                     complete_versions.partition_point(|version| version.key < last_key);
-                self.pending_versions = complete_versions.split_off(complete_count);
-                check_history_length(&self.pending_versions)?;
+                self.pending_versions = complete_versions.split_off(complete_version_count);
+                check_version_count_limit(&self.pending_versions)?;
             }
             let last_entry = complete_versions
                 .last()
@@ -195,7 +195,7 @@ impl<'a> SourceScan<'a> {
                 .max(common_prefixes.last());
             if last_entry.is_none() && !is_last_page {
                 if !is_query_done {
-                    self.query.limit = LIST_KEYS_MAX as u32;
+                    self.query.max_keys = LIST_KEYS_MAX as u32;
                 }
                 continue;
             }
@@ -205,7 +205,7 @@ impl<'a> SourceScan<'a> {
                 self.start_after = last_entry.cloned();
             }
             let mut page = SourcePage {
-                last_entry: last_entry.filter(|_| !is_last_page).cloned(),
+                resume_after: last_entry.filter(|_| !is_last_page).cloned(),
                 common_prefixes,
                 ..SourcePage::default()
             };
@@ -234,7 +234,7 @@ impl Import {
             with_versions: self.settings.is_versioned,
             prefix: key.to_string(),
             delimiter: Some("/".to_owned()),
-            limit: FIRST_PAGE_ENTRIES,
+            max_keys: FIRST_PAGE_ENTRIES,
             ..ListQuery::default()
         };
         let mut versions = Vec::new();
@@ -254,8 +254,8 @@ impl Import {
             if is_past_key || listing.continuation_params.is_empty() {
                 return KeyHistory::new(key.as_str(), &versions);
             }
-            check_history_length(&versions)?;
-            (query.continuation_params, query.limit) =
+            check_version_count_limit(&versions)?;
+            (query.continuation_params, query.max_keys) =
                 (listing.continuation_params, LIST_KEYS_MAX as u32);
         }
     }
@@ -267,28 +267,28 @@ impl Import {
         };
         // MinIO rejects a `start_after` key that does not begin with the prefix. If that key sorts
         // before the prefix, drop it. If it sorts after the prefix, nothing is left to list.
-        if let Some(start_marker) = query
+        if let Some(start_after) = query
             .start_after
             .take_if(|after| !after.starts_with(&query.prefix))
-            && start_marker > query.prefix
+            && start_after > query.prefix
         {
             return Ok(ListingPage::default());
         }
         let (client, bucket) = (self.source_client().await?, &self.settings.bucket);
         let mut result = client.list(bucket, &query).await;
-        if is_invalid_minio_name(&result)
-            && let Some(start_marker) = query.start_after.take()
+        if is_minio_name_rejection(&result)
+            && let Some(start_after) = query.start_after.take()
         {
             // Retry with an earlier `start_after` that MinIO accepts. The caller skips the extra
             // keys.
-            let accepted_marker = truncate_at_dot_component(&start_marker);
-            query.start_after =
-                (accepted_marker.len() > query.prefix.len()).then(|| accepted_marker.to_owned());
+            let earlier_start_after = truncate_at_dot_component(&start_after);
+            query.start_after = (earlier_start_after.len() > query.prefix.len())
+                .then(|| earlier_start_after.to_owned());
             result = client.list(bucket, &query).await;
         }
         // MinIO rejects a prefix only if it cannot store keys with that prefix, so the listing is
         // empty.
-        if is_invalid_minio_name(&result) && !query.prefix.is_empty() {
+        if is_minio_name_rejection(&result) && !query.prefix.is_empty() {
             return Ok(ListingPage::default());
         }
         result
@@ -309,7 +309,11 @@ impl Import {
 /// 3. all keys after those.
 fn split_at_directories(query: ListQuery) -> (ListQuery, Vec<ListQuery>) {
     let start_marker = match &query.start_after {
-        Some(marker) if query.delimiter.is_none() && marker.starts_with(&query.prefix) => marker,
+        Some(start_after)
+            if query.delimiter.is_none() && start_after.starts_with(&query.prefix) =>
+        {
+            start_after
+        }
         _ => return (query, Vec::new()),
     };
     let make_subquery = |prefix: &str, start_after: Option<String>| ListQuery {
@@ -337,7 +341,7 @@ fn split_at_directories(query: ListQuery) -> (ListQuery, Vec<ListQuery>) {
 }
 
 /// Whether MinIO rejected the listing's `prefix` or `start_after`, as it does for `a//b` or `../a`.
-fn is_invalid_minio_name(result: &Result<ListingPage, RemoteError>) -> bool {
+fn is_minio_name_rejection(result: &Result<ListingPage, RemoteError>) -> bool {
     matches!(result, Err(RemoteError::ErrorResponse { status: 400, code, .. })
         if ["XMinioInvalidObjectName", "XMinioInvalidResourceName"].contains(&code.as_str()))
 }
@@ -352,7 +356,7 @@ fn truncate_at_dot_component(path: &str) -> &str {
     &path[..length]
 }
 
-fn check_history_length(versions: &[ListedVersion]) -> Result<(), ImportError> {
+fn check_version_count_limit(versions: &[ListedVersion]) -> Result<(), ImportError> {
     match versions.get(VERSIONS_PER_KEY_MAX) {
         Some(version) => Err(ImportError::Rejected(format!(
             "the key {:?} has more than {VERSIONS_PER_KEY_MAX} versions; delete some at the source",
@@ -402,10 +406,10 @@ mod tests {
             keys.into_iter().filter(is_listed).collect()
         };
         for prefix in ["", "a", "a/", "a/b"] {
-            for marker in keys.into_iter().filter(|key| key.starts_with(prefix)) {
+            for start_after in keys.into_iter().filter(|key| key.starts_with(prefix)) {
                 let query = ListQuery {
                     prefix: prefix.to_owned(),
-                    start_after: Some(marker.to_owned()),
+                    start_after: Some(start_after.to_owned()),
                     ..ListQuery::default()
                 };
                 let (first_query, later_queries) = split_at_directories(query.clone());
@@ -425,14 +429,14 @@ mod tests {
     }
 
     #[test]
-    fn start_marker_is_truncated_at_dot_component() {
-        for (marker, expected) in [
+    fn start_after_is_truncated_at_dot_component() {
+        for (start_after, expected) in [
             (".", ""),
             ("a/../b", "a/"),
             ("a/ ./b", "a/"),
             ("a/.b", "a/.b"),
         ] {
-            assert_eq!(truncate_at_dot_component(marker), expected);
+            assert_eq!(truncate_at_dot_component(start_after), expected);
         }
     }
 

@@ -12,7 +12,7 @@
 
 use super::control::{UploadSelection, record_progress};
 use super::history::{KeyHistory, SourceScan};
-use super::pace::Pace;
+use super::pace::TransferLimiter;
 use super::{Import, ImportError};
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -69,14 +69,14 @@ impl Import {
             return Ok(());
         }
         self.abort_uploads(UploadSelection::Abandoned).await?;
-        let (progress, pace) = (
+        let (progress, limiter) = (
             Mutex::new(progress),
-            Arc::new(Pace::new(self.settings.bytes_per_second)),
+            Arc::new(TransferLimiter::new(self.settings.bytes_per_second)),
         );
         let result = tokio::select! {
-            result = self.copy_remaining_keys(&progress, &pace) => result,
+            result = self.copy_remaining_keys(&progress, &limiter) => result,
             Err(error) = self.count_source_versions(&progress) => Err(error),
-            error = self.write_checkpoints(&progress, &pace) => Err(error),
+            error = self.write_checkpoints(&progress, &limiter) => Err(error),
         };
         let mut progress = progress.into_inner();
         (progress.versions_per_second, progress.bytes_per_second) = (0, 0);
@@ -116,15 +116,13 @@ impl Import {
         let mut source_scan = SourceScan::of_all_versions(self, last_key);
         while !is_done {
             let page = source_scan.next_page().await?;
-            is_done = page.last_entry.is_none();
-            let counting_progress = &mut progress.lock().count_scan;
+            is_done = page.resume_after.is_none();
+            let count_scan = &mut progress.lock().count_scan;
             for history in &page.histories {
-                counting_progress.version_count += history.versions.len() as u64;
-                counting_progress.bytes = counting_progress
-                    .bytes
-                    .saturating_add(history.total_bytes());
+                count_scan.version_count += history.versions.len() as u64;
+                count_scan.bytes = count_scan.bytes.saturating_add(history.total_bytes());
             }
-            (counting_progress.last_key, counting_progress.is_done) = (page.last_entry, is_done);
+            (count_scan.last_key, count_scan.is_done) = (page.resume_after, is_done);
         }
         Ok(())
     }
@@ -133,13 +131,13 @@ impl Import {
     async fn write_checkpoints(
         &self,
         progress: &Mutex<ImportProgress>,
-        pace: &Pace,
+        limiter: &TransferLimiter,
     ) -> ImportError {
         let previously_copied_bytes = progress.lock().copy_scan.bytes;
         let version_and_byte_totals = || {
             [
                 progress.lock().copy_scan.version_count,
-                pace.received_bytes(),
+                limiter.received_bytes(),
             ]
         };
         let (mut last_totals, mut last_sampled_at, mut smoothed_rates) =
@@ -158,7 +156,8 @@ impl Import {
                 })
             });
             let mut checkpoint = progress.lock().clone();
-            checkpoint.done_bytes = previously_copied_bytes.saturating_add(pace.received_bytes());
+            checkpoint.done_bytes =
+                previously_copied_bytes.saturating_add(limiter.received_bytes());
             [checkpoint.versions_per_second, checkpoint.bytes_per_second] =
                 new_rates.map(|rate| rate.round() as u64);
             // Keep reporting the last error until something has been copied again.
@@ -177,7 +176,7 @@ impl Import {
     async fn copy_remaining_keys(
         &self,
         progress: &Mutex<ImportProgress>,
-        pace: &Arc<Pace>,
+        limiter: &Arc<TransferLimiter>,
     ) -> Result<(), ImportError> {
         let (task_sender, mut task_receiver) = mpsc::channel::<KeyCopyTask>(KEYS_AHEAD_MAX);
         let last_key = progress.lock().copy_scan.last_key.clone();
@@ -191,7 +190,7 @@ impl Import {
             Ok(())
         };
         tokio::try_join!(
-            self.spawn_key_tasks(last_key, task_sender, pace),
+            self.spawn_key_tasks(last_key, task_sender, limiter),
             collect_reports
         )
         .map(drop)
@@ -201,7 +200,7 @@ impl Import {
         &self,
         start_after: Option<String>,
         task_sender: mpsc::Sender<KeyCopyTask>,
-        pace: &Arc<Pace>,
+        limiter: &Arc<TransferLimiter>,
     ) -> Result<(), ImportError> {
         let concurrency_permits = Arc::new(Semaphore::new(usize::from(
             self.settings.concurrency.max(1),
@@ -209,7 +208,7 @@ impl Import {
         let mut scan = SourceScan::of_all_versions(self, start_after);
         let mut page = scan.next_page().await?;
         loop {
-            let has_more = page.last_entry.is_some();
+            let has_more = page.resume_after.is_some();
             let spawn_page_tasks = async {
                 let key_states = self.query_import_state(&page.keys(), &[]).await?.keys;
                 let valid_key_entries =
@@ -227,19 +226,19 @@ impl Import {
                 );
                 entries.sort_by(|a, b| a.0.cmp(&b.0));
                 for (key, entry) in entries {
-                    let (import, pace, permit) = (
+                    let (import, limiter, permit) = (
                         Self {
                             is_background_job: true,
                             ..self.clone()
                         },
-                        pace.clone(),
+                        limiter.clone(),
                         concurrency_permits.clone().acquire_owned().await,
                     );
                     let task = tokio::spawn(async move {
                         let _permit = permit;
                         match entry {
                             Ok((history, key_state)) => {
-                                import.copy_key(history, key_state, &pace).await
+                                import.copy_key(history, key_state, &limiter).await
                             }
                             Err(error) => Ok(KeyCopyReport {
                                 key,
@@ -268,7 +267,7 @@ impl Import {
         &self,
         mut history: KeyHistory,
         mut key_state: KeyImportState,
-        pace: &Pace,
+        limiter: &TransferLimiter,
     ) -> Result<KeyCopyReport, ImportError> {
         let mut report = KeyCopyReport {
             key: history.key.to_string(),
@@ -278,7 +277,7 @@ impl Import {
         };
         let mut retry_delays = RETRY_DELAYS.into_iter();
         loop {
-            let Err(error) = self.pull_key(&history, key_state, pace).await else {
+            let Err(error) = self.pull_key(&history, key_state, limiter).await else {
                 return Ok(report);
             };
             let retry_delay = retry_delays.next();
@@ -291,7 +290,7 @@ impl Import {
                 }
                 result => result?,
             };
-            key_state = self.query_key_state(&history.key).await?;
+            key_state = self.query_key_import_state(&history.key).await?;
             match error {
                 _ if retry_delay.is_some() => {}
                 ImportError::Local(error) if affects_all_keys(&error) => {
@@ -327,7 +326,7 @@ impl Import {
 ///
 /// `OpError::Metadata` does not count, because it includes rejections that affect only one object.
 /// An outage of the metadata service still interrupts the pass, because the next checkpoint or
-/// `query_key_state` call fails.
+/// `query_key_import_state` call fails.
 fn affects_all_keys(error: &OpError) -> bool {
     let is_metadata_error = matches!(
         error,

@@ -16,7 +16,7 @@ use crate::client::ListQuery;
 use std::cmp::Reverse;
 use std::collections::HashSet;
 use tenfour_metadata_client::api::index::{
-    KeyImportState, VersionEntry, VersionListEntry, VersionPage, VersionsRequest,
+    KeyImportState, ListVersionsRequest, VersionEntry, VersionListEntry, VersionPage,
 };
 use tenfour_metadata_client::api::{ListEntry, ListPage, ListRequest};
 use tenfour_types::{
@@ -48,7 +48,7 @@ trait MergeableEntry: Clone + Send + Sync {
     fn from_source_history(history: &KeyHistory, key_state: KeyImportState) -> Vec<Self>;
     async fn list_local(
         import: &Import,
-        request: VersionsRequest,
+        request: ListVersionsRequest,
     ) -> Result<EntryPage<Self>, ImportError>;
 }
 
@@ -81,9 +81,9 @@ impl MergeableEntry for ListEntry {
 
     async fn list_local(
         import: &Import,
-        request: VersionsRequest,
+        request: ListVersionsRequest,
     ) -> Result<EntryPage<Self>, ImportError> {
-        let VersionsRequest {
+        let ListVersionsRequest {
             bucket,
             prefix,
             delimiter,
@@ -153,7 +153,7 @@ impl MergeableEntry for VersionListEntry {
 
     async fn list_local(
         import: &Import,
-        request: VersionsRequest,
+        request: ListVersionsRequest,
     ) -> Result<EntryPage<Self>, ImportError> {
         let (config_version, page) = import.metadata.list_versions(request).await?;
         Ok((config_version, page.entries, page.has_more))
@@ -172,7 +172,7 @@ impl Import {
             after,
             limit,
         } = request;
-        let request = VersionsRequest {
+        let request = ListVersionsRequest {
             bucket,
             prefix,
             delimiter,
@@ -186,12 +186,12 @@ impl Import {
 
     pub async fn list_versions(
         &self,
-        mut request: VersionsRequest,
+        mut request: ListVersionsRequest,
     ) -> Result<(ConfigVersion, VersionPage), ImportError> {
         let mut source_entries = Vec::new();
         // The previous page may have ended partway through a key's versions. The source scan starts
         // after that key, so collect the key's remaining source versions here.
-        if let Some((key, Some(version_marker))) = &mut request.after
+        if let Some((key, Some(version_id_marker))) = &mut request.after
             && let Some(key_suffix) = key.strip_prefix(&request.prefix)
             && request
                 .delimiter
@@ -200,21 +200,21 @@ impl Import {
             && let Ok(key) = ObjectKey::new(key)
         {
             let history = self.fetch_source_history(&key).await?;
-            let key_state = self.query_key_state(&key).await?;
-            let marker_id_at_source = history
+            let key_state = self.query_key_import_state(&key).await?;
+            let source_version_id = history
                 .versions
                 .iter()
                 .map(|version| version.id)
-                .find(|id| version_marker.matches(*id));
-            let marker_version_id = match *version_marker {
-                VersionRef::Null => key_state.null_version.or(marker_id_at_source),
-                VersionRef::Id(id) => marker_id_at_source.or(Some(id)),
-                VersionRef::Foreign(_) => marker_id_at_source,
+                .find(|id| version_id_marker.matches(*id));
+            let resume_after_id = match *version_id_marker {
+                VersionRef::Null => key_state.null_version.or(source_version_id),
+                VersionRef::Id(id) => source_version_id.or(Some(id)),
+                VersionRef::Foreign(_) => source_version_id,
             };
-            *version_marker = marker_version_id.map_or(*version_marker, VersionRef::Id);
+            *version_id_marker = resume_after_id.map_or(*version_id_marker, VersionRef::Id);
             source_entries = VersionListEntry::from_source_history(&history, key_state);
             source_entries.retain(|entry| {
-                marker_version_id.is_none_or(|marker_id| entry.sort_position().1 < marker_id)
+                resume_after_id.is_none_or(|marker_id| entry.sort_position().1 < marker_id)
             });
         }
         let (config_version, entries, has_more) = self.list_merged(request, source_entries).await?;
@@ -223,7 +223,7 @@ impl Import {
 
     async fn list_merged<E: MergeableEntry>(
         &self,
-        request: VersionsRequest,
+        request: ListVersionsRequest,
         mut source_entries: Vec<E>,
     ) -> Result<EntryPage<E>, ImportError> {
         let query = ListQuery {
@@ -234,7 +234,7 @@ impl Import {
                 .clone()
                 .filter(|delimiter| !delimiter.is_empty()),
             start_after: request.after.as_ref().map(|(key, _)| key.clone()),
-            limit: request.limit.saturating_add(1),
+            max_keys: request.limit.saturating_add(1),
             ..ListQuery::default()
         };
         let (mut scan, limit) = (SourceScan::new(self, query), request.limit as usize);
@@ -270,10 +270,10 @@ impl Import {
             }
             let (entries, has_more) = merge_listings(
                 (local_entries, has_more_local),
-                (&source_entries, page.last_entry.as_deref()),
+                (&source_entries, page.resume_after.as_deref()),
                 limit,
             );
-            if page.last_entry.is_none()
+            if page.resume_after.is_none()
                 || entries.len() == limit
                 || (page_count >= SOURCE_PAGES_PER_RESPONSE_MAX && !entries.is_empty())
             {
@@ -294,7 +294,7 @@ impl Import {
         let query = ListQuery {
             with_versions: E::HAS_VERSIONS,
             prefix: prefix.to_owned(),
-            limit: u32::MAX,
+            max_keys: u32::MAX,
             ..ListQuery::default()
         };
         let mut scan = SourceScan::new(self, query);
@@ -309,8 +309,8 @@ impl Import {
             {
                 return Ok(true);
             }
-            if page.last_entry.is_none() {
-                let request = VersionsRequest {
+            if page.resume_after.is_none() {
+                let request = ListVersionsRequest {
                     bucket: self.bucket.id,
                     prefix: prefix.to_owned(),
                     delimiter: None,
@@ -350,14 +350,14 @@ fn merge_listings<E: MergeableEntry>(
         .last()
         .filter(|_| has_more_local)
         .map(sort_key);
-    let local_version_keys: HashSet<_> = local_entries
+    let local_version_identities: HashSet<_> = local_entries
         .iter()
         .map(E::sort_position)
         .map(|(key, id)| (key, id.foreign_id, id.is_null()))
         .collect();
     let source_only_entries = source_entries.iter().filter(|entry| {
         let (key, id) = entry.sort_position();
-        !local_version_keys.contains(&(key, id.foreign_id, id.is_null()))
+        !local_version_identities.contains(&(key, id.foreign_id, id.is_null()))
             && local_end.is_none_or(|end| sort_key(*entry) <= end)
     });
     let mut entries: Vec<E> = local_entries

@@ -18,7 +18,7 @@ const BURST_WINDOW: Duration = Duration::from_millis(100);
 /// How often a rate-limited transfer updates `received_bytes`.
 const PROGRESS_UPDATES_PER_SECOND: u64 = 10;
 
-pub(super) struct Pace {
+pub(super) struct TransferLimiter {
     bytes_per_second: Option<u64>,
     /// Transfers sleep until this time. At exactly the rate limit, it would take until then to
     /// receive all bytes received so far.
@@ -27,7 +27,7 @@ pub(super) struct Pace {
     received_bytes: AtomicU64,
 }
 
-impl Pace {
+impl TransferLimiter {
     pub(super) fn new(bytes_per_second: Option<u64>) -> Self {
         Self {
             bytes_per_second,

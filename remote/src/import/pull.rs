@@ -4,7 +4,7 @@
 
 use super::copy::SourceObject;
 use super::history::{KeyHistory, SourceVersion};
-use super::pace::Pace;
+use super::pace::TransferLimiter;
 use super::{CopyId, Import, ImportError, SharedImportState};
 use std::collections::hash_map::Entry;
 use std::time::Duration;
@@ -40,7 +40,7 @@ impl Import {
         &self,
         history: &KeyHistory,
         key_state: KeyImportState,
-        pace: &Pace,
+        limiter: &TransferLimiter,
     ) -> Result<(), ImportError> {
         for version in history
             .versions
@@ -55,7 +55,7 @@ impl Import {
                 }
             };
             if !is_imported {
-                self.copy_version_or_wait(&history.key, *version, pace)
+                self.copy_version_or_wait(&history.key, *version, limiter)
                     .await?;
             } else if self.is_background_job
                 && !version.is_delete_marker
@@ -91,7 +91,9 @@ impl Import {
         let import = self.clone();
         let task = tokio::spawn(async move {
             let _permit = permit;
-            import.pull_key(&history, key_state, &Pace::new(None)).await
+            import
+                .pull_key(&history, key_state, &TransferLimiter::new(None))
+                .await
         });
         match timeout_at(deadline, task).await {
             Ok(Ok(result)) => result,
@@ -102,7 +104,7 @@ impl Import {
     /// Starts a pull without waiting for it. Does nothing if the key is already being pulled. Also
     /// does nothing if too many such pulls are running; the background job then copies the key
     /// later.
-    pub(super) fn pull_early(&self, history: KeyHistory, key_state: KeyImportState) {
+    pub(super) fn spawn_early_pull(&self, history: KeyHistory, key_state: KeyImportState) {
         let is_already_being_pulled = history.versions.iter().any(|version| {
             let copy_id = self.copy_id(&history.key, version.id, false);
             self.shared_state
@@ -122,7 +124,10 @@ impl Import {
         let import = self.clone();
         tokio::spawn(async move {
             let _permit = permit;
-            if let Err(error) = import.pull_key(&history, key_state, &Pace::new(None)).await {
+            if let Err(error) = import
+                .pull_key(&history, key_state, &TransferLimiter::new(None))
+                .await
+            {
                 tracing::debug!(%error, "failed to import an object after a client read it; the import job will retry");
             }
         });
@@ -143,10 +148,10 @@ impl Import {
         &self,
         key: &ObjectKey,
         version: SourceVersion,
-        pace: &Pace,
+        limiter: &TransferLimiter,
     ) -> Result<(), ImportError> {
         let _claim = loop {
-            match self.try_claim_copy(self.copy_id(key, version.id, pace.is_rate_limited())) {
+            match self.try_claim_copy(self.copy_id(key, version.id, limiter.is_rate_limited())) {
                 Ok(claim) => break claim,
                 Err(mut other_copy_done) => drop(other_copy_done.changed().await),
             }
@@ -161,7 +166,7 @@ impl Import {
             key,
             version,
         }
-        .copy_to_local(pace)
+        .copy_to_local(limiter)
         .await
     }
 

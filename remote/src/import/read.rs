@@ -35,7 +35,10 @@ impl Import {
         version: Option<VersionRef>,
         range: ReadRange,
     ) -> Result<Option<OpenObject>, ReadError> {
-        let key_state = self.query_key_state(key).await.map_err(to_read_error)?;
+        let key_state = self
+            .query_key_import_state(key)
+            .await
+            .map_err(to_read_error)?;
         if key_state.has_tombstone || (key_state.has_versions && version.is_none()) {
             return Ok(None);
         }
@@ -64,7 +67,7 @@ impl Import {
             // Copy nothing. Otherwise, a client that sends a HEAD for every key would trigger
             // copies that bypass the background job's rate limit.
         } else if history.total_bytes() > SMALL_OBJECT_BYTES_MAX {
-            self.pull_early(history, key_state);
+            self.spawn_early_pull(history, key_state);
         } else if self
             .pull_on_demand(history, key_state, SMALL_OBJECT_COPY_TIMEOUT)
             .await
@@ -199,7 +202,10 @@ impl Import {
     /// Such an object has the placeholder `IMPORT_SOURCE_COMMAND_ID` in its manifest (its metadata
     /// record). This function copies the object, and then repeats the query. Any other query
     /// returns `ObjectParts(None)`.
-    pub async fn query_parts(&self, mut query: IndexQuery) -> Result<IndexResponse, OpError> {
+    pub async fn import_and_query_parts(
+        &self,
+        mut query: IndexQuery,
+    ) -> Result<IndexResponse, OpError> {
         let IndexQuery::ObjectParts {
             key,
             version_command_id: command_id @ IMPORT_SOURCE_COMMAND_ID,

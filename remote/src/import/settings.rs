@@ -178,10 +178,10 @@ pub async fn copy_settings(
     existing_settings: &BucketSettings,
 ) -> Result<Vec<SettingOutcome>, RemoteError> {
     let mut outcomes = Vec::new();
-    let mut record_outcome = |name, problem: Option<&str>| {
+    let mut record_outcome = |name, not_copied_reason: Option<&str>| {
         outcomes.push(SettingOutcome {
             name,
-            problem: problem.map(str::to_owned),
+            problem: not_copied_reason.map(str::to_owned),
         });
     };
     let already_set_reason = Some("the destination bucket already has this setting");
@@ -227,7 +227,7 @@ pub async fn copy_settings(
         );
     }
     for setting in &OTHER_SETTINGS {
-        let problem = match (
+        let not_copied_reason = match (
             source_bucket.get_setting(setting).await,
             setting.skip_reason,
         ) {
@@ -259,7 +259,7 @@ pub async fn copy_settings(
                 Err(error) => return Err(error),
             },
         };
-        record_outcome(setting.subresource, problem.as_deref());
+        record_outcome(setting.subresource, not_copied_reason.as_deref());
     }
     Ok(outcomes)
 }

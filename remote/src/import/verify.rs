@@ -10,7 +10,7 @@ use aws_lc_rs::digest::{Context, SHA256};
 use futures::{StreamExt as _, TryStreamExt as _};
 use serde::Serialize;
 use tenfour_metadata_client::api::ObjectView;
-use tenfour_metadata_client::api::index::{VersionListEntry, VersionsRequest};
+use tenfour_metadata_client::api::index::{ListVersionsRequest, VersionListEntry};
 use tenfour_ops::OpError;
 use tenfour_ops::headers::is_stored;
 use tenfour_ops::transfer::ReadRange;
@@ -80,7 +80,7 @@ impl Import {
     ///
     /// Comparing tags and Object Lock settings takes two requests per version. It is therefore done
     /// only if `should_compare_data` is set or the bucket has Object Lock.
-    pub async fn verify(
+    pub async fn compare_with_source(
         &self,
         should_compare_data: bool,
         on_progress: impl Fn(&ImportComparison),
@@ -148,7 +148,7 @@ impl Import {
                 comparison.missing += 1;
                 comparison.add_problem(key.clone(), String::new(), error.to_string());
             }
-            if page.last_entry.is_none() {
+            if page.resume_after.is_none() {
                 comparison.only_here = imported_count.saturating_sub(
                     comparison.equal + comparison.different + comparison.different_attributes,
                 );
@@ -160,7 +160,7 @@ impl Import {
     async fn count_imported_versions(&self) -> Result<u64, ImportError> {
         let (mut count, mut resume_after) = (0, None);
         loop {
-            let request = VersionsRequest {
+            let request = ListVersionsRequest {
                 bucket: self.bucket.id,
                 prefix: String::new(),
                 delimiter: None,
@@ -191,7 +191,7 @@ impl Import {
             .find_local_version(key, source_version.id.to_ref())
             .await?
         else {
-            let has_tombstone = self.query_key_state(key).await?.has_tombstone;
+            let has_tombstone = self.query_key_import_state(key).await?.has_tombstone;
             return Ok(if has_tombstone {
                 VersionComparison::ChangedByClient
             } else {
@@ -245,7 +245,7 @@ impl Import {
         let Some(property) = first_differing_attribute(&source_attributes, attributes) else {
             return Ok(VersionComparison::Equal);
         };
-        let key_state = self.query_key_state(key).await?;
+        let key_state = self.query_key_import_state(key).await?;
         Ok(
             if key_state.has_changed_attributes || key_state.has_tombstone {
                 VersionComparison::DifferentAttributes(property)

@@ -132,7 +132,7 @@ impl Import {
     }
 
     async fn exists_only_at_source(&self, key: &ObjectKey) -> Result<bool, ImportError> {
-        let key_state = self.query_key_state(key).await?;
+        let key_state = self.query_key_import_state(key).await?;
         if key_state.has_tombstone || key_state.has_versions {
             return Ok(false);
         }
@@ -150,7 +150,7 @@ impl Import {
         key: &ObjectKey,
         version: Option<VersionRef>,
     ) -> Result<(), ImportError> {
-        let key_state = self.query_key_state(key).await?;
+        let key_state = self.query_key_import_state(key).await?;
         let is_imported = match version {
             Some(version) if key_state.has_versions => {
                 self.find_local_version(key, version).await?.is_some()
@@ -173,7 +173,7 @@ impl Import {
     }
 
     async fn import_all_versions(&self, key: &ObjectKey) -> Result<(), ImportError> {
-        let key_state = self.query_key_state(key).await?;
+        let key_state = self.query_key_import_state(key).await?;
         if key_state.has_tombstone {
             return Ok(());
         }

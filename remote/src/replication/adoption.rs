@@ -18,7 +18,7 @@ use tenfour_types::{Headers, Manifest};
 /// Whether `candidate`, a version at the destination, has the same data and user metadata as the
 /// local version that `manifest` describes.
 pub(super) async fn is_replica(
-    local_source: &SourceBucket,
+    source_bucket: &SourceBucket,
     destination_bucket: &DestinationBucket,
     task: &Task,
     manifest: &Manifest,
@@ -46,18 +46,18 @@ pub(super) async fn is_replica(
     }
     // A mismatch so far proves nothing, because ETags differ under encryption and not every store
     // keeps checksums. Compare the data.
-    let (mut candidate_hash, mut original_hash) = (Md5::new(), Md5::new());
+    let (mut candidate_hasher, mut original_hasher) = (Md5::new(), Md5::new());
     let mut response = candidate_request(Method::GET).send().await?;
     while let Some(chunk) = response.next_chunk().await? {
-        candidate_hash.update(chunk);
+        candidate_hasher.update(chunk);
     }
-    let (mut original_object, _permit) = local_source
+    let (mut original_object, _permit) = source_bucket
         .open_decrypted_range(task, 0, manifest.size)
         .await?;
     while let Some(chunk) = original_object.body.next().await {
-        original_hash.update(chunk?);
+        original_hasher.update(chunk?);
     }
-    Ok(candidate_hash.finalize() == original_hash.finalize())
+    Ok(candidate_hasher.finalize() == original_hasher.finalize())
 }
 
 /// Whether `candidate` has all the user metadata values of `original`. Names are ignored, because

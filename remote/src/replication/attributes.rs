@@ -21,13 +21,13 @@ pub(super) fn active_retention(attributes: &Attributes) -> Option<Retention> {
     retention.filter(|retention| retention.until_ms > now_ms() + RETENTION_MARGIN_MS)
 }
 
-/// Updates the replica's tags, legal hold and retention to match `desired`. `replica_head` holds
+/// Updates the replica's tags, legal hold and retention to match `desired_attributes`. `replica_head` holds
 /// the replica's current metadata.
 pub(super) async fn update_replica_attributes(
     destination_bucket: &DestinationBucket,
     (key, version_id): (&str, &str),
     replica_head: &ObjectHead,
-    desired: &Attributes,
+    desired_attributes: &Attributes,
 ) -> Result<(), RemoteError> {
     let subresource_request = |method, subresource| {
         let request = destination_bucket
@@ -35,12 +35,12 @@ pub(super) async fn update_replica_attributes(
             .query(subresource, "");
         request.query("versionId", version_id)
     };
-    if !desired.tags.is_empty() {
+    if !desired_attributes.tags.is_empty() {
         // Valid tags have no characters that XML would need to escape.
         let tag_to_xml = |(name, value): &(String, String)| {
             format!("<Tag><Key>{name}</Key><Value>{value}</Value></Tag>")
         };
-        let tag_elements: String = desired.tags.iter().map(tag_to_xml).collect();
+        let tag_elements: String = desired_attributes.tags.iter().map(tag_to_xml).collect();
         let tagging_xml = format!("<Tagging><TagSet>{tag_elements}</TagSet></Tagging>");
         send_xml(subresource_request(Method::PUT, "tagging"), tagging_xml).await?;
     } else if replica_head.has_tags {
@@ -48,8 +48,10 @@ pub(super) async fn update_replica_attributes(
             .send()
             .await?;
     }
-    if desired.hold_was_set && desired.legal_hold != replica_head.attributes.legal_hold {
-        let status = legal_hold_status(desired.legal_hold);
+    if desired_attributes.hold_was_set
+        && desired_attributes.legal_hold != replica_head.attributes.legal_hold
+    {
+        let status = legal_hold_status(desired_attributes.legal_hold);
         let legal_hold_xml = format!("<LegalHold><Status>{status}</Status></LegalHold>");
         send_xml(
             subresource_request(Method::PUT, "legal-hold"),
@@ -59,7 +61,7 @@ pub(super) async fn update_replica_attributes(
     }
     let (old_retention, new_retention) = (
         active_retention(&replica_head.attributes),
-        active_retention(desired),
+        active_retention(desired_attributes),
     );
     // Compare retention dates in whole seconds, because some stores do not keep milliseconds.
     let truncate_to_seconds = |retention: Retention| (retention.mode, retention.until_ms / 1000);

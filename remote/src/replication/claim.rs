@@ -10,7 +10,7 @@
 use super::failure::ReplicationFailure;
 use super::source::SourceBucket;
 use std::time::Duration;
-use tenfour_metadata_client::api::index::replication::{Attempt, Task, TaskChange};
+use tenfour_metadata_client::api::index::replication::{Task, TaskChange, TaskClaim};
 use tenfour_ops::now_ms;
 use tenfour_types::{BucketId, ObjectKey, Scaled as _};
 use tokio::sync::Mutex;
@@ -25,7 +25,7 @@ pub(super) struct Claim<'a> {
     source: &'a SourceBucket,
     task: &'a Task,
     /// The mutex is held while a change to the claim is committed, so that changes apply in order.
-    attempt: Mutex<Attempt>,
+    claim_record: Mutex<TaskClaim>,
 }
 
 /// Keeps this gateway's other replication workers from working on a key. A `Claim` is not enough,
@@ -73,7 +73,7 @@ impl<'a> Claim<'a> {
         source: &SourceBucket,
         task: &Task,
     ) -> Result<(), ReplicationFailure> {
-        match &task.attempt {
+        match &task.claim {
             Some(attempt)
                 if attempt.holder_lease != source.host().lease_id()
                     && attempt.expires_ms > now_ms() =>
@@ -87,27 +87,27 @@ impl<'a> Claim<'a> {
     pub(super) async fn acquire(
         source: &'a SourceBucket,
         task: &'a Task,
-        previous_newest_id: Option<String>,
+        previous_destination_version_id: Option<String>,
     ) -> Result<Self, ReplicationFailure> {
-        let attempt = Attempt {
+        let claim_record = TaskClaim {
             holder_lease: source.host().lease_id(),
             expires_ms: new_claim_expiry_ms(),
-            previous_destination_version_id: previous_newest_id,
+            previous_destination_version_id,
             upload_id: task
-                .attempt
+                .claim
                 .as_ref()
                 .and_then(|attempt| attempt.upload_id.clone()),
         };
         let change = TaskChange::Claim {
-            revision: Some(task.revision),
-            expected_attempt: task.attempt.clone(),
-            attempt: attempt.clone(),
+            expected_revision: Some(task.revision),
+            expected_claim: task.claim.clone(),
+            claim: claim_record.clone(),
         };
         source.change_task(task, change).await?;
         Ok(Self {
             source,
             task,
-            attempt: Mutex::new(attempt),
+            claim_record: Mutex::new(claim_record),
         })
     }
 
@@ -118,7 +118,7 @@ impl<'a> Claim<'a> {
 
     /// Renews the claim periodically, and returns only when a renewal fails. The caller must then
     /// stop sending the version.
-    pub(super) async fn keep_renewing(&self) -> ReplicationFailure {
+    pub(super) async fn renew_until_failure(&self) -> ReplicationFailure {
         loop {
             sleep(RENEWAL_INTERVAL.scaled()).await;
             if let Err(failure) = self.renew(None).await {
@@ -128,16 +128,16 @@ impl<'a> Claim<'a> {
     }
 
     async fn renew(&self, new_upload_id: Option<&str>) -> Result<(), ReplicationFailure> {
-        let mut attempt = self.attempt.lock().await;
-        let expected_attempt = Some(attempt.clone());
-        attempt.expires_ms = new_claim_expiry_ms();
+        let mut claim_record = self.claim_record.lock().await;
+        let expected_claim = Some(claim_record.clone());
+        claim_record.expires_ms = new_claim_expiry_ms();
         if let Some(upload_id) = new_upload_id {
-            attempt.upload_id = Some(upload_id.to_owned());
+            claim_record.upload_id = Some(upload_id.to_owned());
         }
         let change = TaskChange::Claim {
-            revision: None,
-            expected_attempt,
-            attempt: attempt.clone(),
+            expected_revision: None,
+            expected_claim,
+            claim: claim_record.clone(),
         };
         self.source.change_task(self.task, change).await
     }

@@ -22,7 +22,7 @@ pub(super) struct DestinationBucket {
     pub(super) destination: ReplicationDestination,
     /// A value that identifies the bucket, which a tenfour cluster sends in `FINGERPRINT_HEADER`.
     /// `None` for other stores.
-    fingerprint: Option<String>,
+    tenfour_fingerprint: Option<String>,
     is_minio: bool,
 }
 
@@ -48,7 +48,7 @@ impl DestinationBucket {
         Ok(Self {
             client,
             destination: destination.clone(),
-            fingerprint: header(FINGERPRINT_HEADER).map(str::to_owned),
+            tenfour_fingerprint: header(FINGERPRINT_HEADER).map(str::to_owned),
             is_minio: header("server").is_some_and(|name| name.starts_with("MinIO")),
         })
     }
@@ -68,7 +68,7 @@ impl DestinationBucket {
     /// Whether a replica keeps the local version's id, modification time and ETag. Only a tenfour
     /// destination supports this.
     pub(super) fn keeps_version_identity(&self) -> bool {
-        self.fingerprint.is_some()
+        self.tenfour_fingerprint.is_some()
     }
 
     pub(super) fn request(&self, method: Method, key: &str) -> Request<'_> {
@@ -110,7 +110,7 @@ impl DestinationBucket {
         let query = ListQuery {
             with_versions: true,
             prefix: key.to_owned(),
-            limit: 1,
+            max_keys: 1,
             ..ListQuery::default()
         };
         let listing = self.client.list(&self.destination.bucket, &query).await?;
@@ -169,7 +169,7 @@ impl DestinationChecker {
         )
         .await?;
         let rejection_reason =
-            if destination_bucket.fingerprint == Some(bucket_fingerprint(source_bucket)) {
+            if destination_bucket.tenfour_fingerprint == Some(bucket_fingerprint(source_bucket)) {
                 "the destination is the source bucket itself"
             } else if destination_bucket.has_subresource("replication").await? {
                 "the destination bucket has a replication configuration of its own, and two-way \

@@ -42,7 +42,7 @@ pub(super) struct QueueWorker {
     /// checked again.
     cached_destination: Option<(Arc<DestinationBucket>, Instant)>,
     transfers: JoinSet<KeyTransferResult>,
-    keys_in_flight: HashMap<task::Id, ObjectKey>,
+    key_by_transfer_id: HashMap<task::Id, ObjectKey>,
     /// The message and time of the last temporary failure.
     last_error: Option<(String, Instant)>,
     error_reported_at: Option<Instant>,
@@ -65,7 +65,7 @@ impl QueueWorker {
             backlog,
             cached_destination: None,
             transfers: JoinSet::new(),
-            keys_in_flight: HashMap::new(),
+            key_by_transfer_id: HashMap::new(),
             last_error: previous_worker_error.map(|error| (error, Instant::now())),
             error_reported_at: None,
         }
@@ -124,7 +124,7 @@ impl QueueWorker {
         }
         // Collect finished transfers before reading the page, and not after. A transfer that
         // finishes after the read may have completed tasks that the page still lists. Its key must
-        // stay in `keys_in_flight`, so that those tasks are skipped below.
+        // stay in `key_by_transfer_id`, so that those tasks are skipped below.
         while let Some(result) = self.transfers.try_join_next_with_id() {
             self.record_transfer_result(result);
         }
@@ -160,17 +160,17 @@ impl QueueWorker {
             return Ok(true);
         };
         let mut tasks_by_key = BTreeMap::<ObjectKey, Vec<TaskWithDestinationIds>>::new();
-        for task_view in page.tasks {
+        for queued_task in page.tasks {
             tasks_by_key
-                .entry(task_view.task.key.clone())
+                .entry(queued_task.task.key.clone())
                 .or_default()
-                .push(task_view);
+                .push(queued_task);
         }
-        for key in self.keys_in_flight.values() {
+        for key in self.key_by_transfer_id.values() {
             tasks_by_key.remove(key);
         }
         let has_nothing_to_start = tasks_by_key.is_empty() && page.next_cursor.is_none();
-        for (key, task_views) in tasks_by_key {
+        for (key, queued_tasks) in tasks_by_key {
             while self.transfers.len() >= KEYS_IN_FLIGHT_MAX {
                 self.wait_for_transfer().await;
                 self.publish_last_error().await?;
@@ -179,9 +179,9 @@ impl QueueWorker {
                 self.source.clone(),
                 destination_bucket.clone(),
                 replication_config.clone(),
-                task_views,
+                queued_tasks,
             );
-            self.keys_in_flight
+            self.key_by_transfer_id
                 .insert(self.transfers.spawn(transfer_future).id(), key);
         }
         *queue_cursor = page.next_cursor;
@@ -206,7 +206,7 @@ impl QueueWorker {
                 Err(ReplicationFailure::Temporary(error.to_string())),
             )
         });
-        let key = self.keys_in_flight.remove(&tokio_task_id);
+        let key = self.key_by_transfer_id.remove(&tokio_task_id);
         match (result, key) {
             (Err(ReplicationFailure::Temporary(error)), Some(key)) => {
                 self.last_error = Some((format!("{error} (key {key:?})"), Instant::now()));
@@ -301,14 +301,14 @@ async fn send_key_versions(
     source: SourceBucket,
     destination_bucket: Arc<DestinationBucket>,
     replication_config: Arc<ReplicationConfig>,
-    task_views: Vec<TaskWithDestinationIds>,
+    queued_tasks: Vec<TaskWithDestinationIds>,
 ) -> KeyTransferResult {
-    for task_view in &task_views {
+    for queued_task in &queued_tasks {
         let transfer = VersionTransfer {
             source: &source,
             destination_bucket: &destination_bucket,
             replication_config: &replication_config,
-            task_view,
+            queued_task,
         };
         if let Err(failure) = Box::pin(transfer.replicate_and_record()).await {
             sleep(RETRY_DELAY.scaled()).await;

@@ -52,7 +52,7 @@ pub(super) struct VersionTransfer<'a> {
     pub(super) source: &'a SourceBucket,
     pub(super) destination_bucket: &'a DestinationBucket,
     pub(super) replication_config: &'a ReplicationConfig,
-    pub(super) task_view: &'a TaskWithDestinationIds,
+    pub(super) queued_task: &'a TaskWithDestinationIds,
 }
 
 impl VersionTransfer<'_> {
@@ -60,11 +60,11 @@ impl VersionTransfer<'_> {
     /// task was completed, cancelled or marked as failed, so the key's next version may be sent.
     ///
     /// A task gets a new revision whenever the version's tags or Object Lock settings change. The
-    /// outcome applies only to the revision in `task_view`.
+    /// outcome applies only to the revision in `queued_task`.
     pub(super) async fn replicate_and_record(&self) -> Result<(), ReplicationFailure> {
         let _permit = self.source.shared_state.transfer_permits.acquire().await;
-        let _key_lock = KeyLock::try_acquire(self.source, &self.task_view.task)?;
-        let (task, revision) = (&self.task_view.task, self.task_view.task.revision);
+        let _key_lock = KeyLock::try_acquire(self.source, &self.queued_task.task)?;
+        let (task, revision) = (&self.queued_task.task, self.queued_task.task.revision);
         // Cancel the task if no replication rule covers the key any more. Otherwise the version
         // would reach a destination that was never meant to have it.
         //
@@ -88,13 +88,13 @@ impl VersionTransfer<'_> {
     }
 
     fn key(&self) -> &str {
-        self.task_view.task.key.as_str()
+        self.queued_task.task.key.as_str()
     }
 
     /// Creates or updates the replica, and returns its version id. Returns `None` if the original
     /// is a delete marker that gets no replica at the destination.
     async fn replicate(&self) -> Result<Option<String>, ReplicationFailure> {
-        let (task, original) = (&self.task_view.task, self.read_original_metadata().await?);
+        let (task, original) = (&self.queued_task.task, self.read_original_metadata().await?);
         if self.destination_bucket.would_rename_key(self.key()) {
             return Err(ReplicationFailure::Permanent(
                 "the destination would store the version under a different key".to_owned(),
@@ -102,7 +102,7 @@ impl VersionTransfer<'_> {
         }
         let known_replica_id = if self.destination_bucket.keeps_version_identity() {
             Some(self.replica_id_at_tenfour(&original).await?)
-        } else if let Some(replica_id) = &self.task_view.destination_version_id {
+        } else if let Some(replica_id) = &self.queued_task.destination_version_id {
             Some(replica_id.clone())
         } else {
             self.id_at_import_source(&original).await?
@@ -113,7 +113,7 @@ impl VersionTransfer<'_> {
             return Ok(known_replica_id);
         }
         Claim::check_available(self.source, task)?;
-        let mut previous_newest_id = None;
+        let mut previous_destination_version_id = None;
         if !self.destination_bucket.keeps_version_identity() {
             let newest_version = self
                 .destination_bucket
@@ -136,7 +136,7 @@ impl VersionTransfer<'_> {
                     )),
                 };
             }
-            if let (Some(attempt), Some(newest)) = (&task.attempt, &newest_version)
+            if let (Some(attempt), Some(newest)) = (&task.claim, &newest_version)
                 && attempt.previous_destination_version_id.as_ref() != Some(&newest.version_id)
                 && self.is_replica(newest, &original).await?
                 && self
@@ -145,9 +145,11 @@ impl VersionTransfer<'_> {
             {
                 return Ok(Some(newest.version_id.clone()));
             }
-            previous_newest_id = newest_version.map(|newest| newest.version_id);
+            previous_destination_version_id = newest_version.map(|newest| newest.version_id);
         }
-        let result = self.create_replica(&original, previous_newest_id).await;
+        let result = self
+            .create_replica(&original, previous_destination_version_id)
+            .await;
         // If an earlier attempt stored the replica after our lookup, a tenfour destination responds
         // with `PreconditionFailed`. Look the replica up again to detect that case.
         if result == Err(ReplicationFailure::replica_rejected())
@@ -210,11 +212,11 @@ impl VersionTransfer<'_> {
         &self,
         original: &OriginalVersion,
     ) -> Result<String, ReplicationFailure> {
-        let version_id = self.task_view.task.version;
+        let version = self.queued_task.task.version;
         Ok(if self.has_unambiguous_id(original).await? {
-            version_id.to_string()
+            version.to_string()
         } else {
-            version_id.to_listing_marker()
+            version.to_listing_marker()
         })
     }
 
@@ -224,10 +226,10 @@ impl VersionTransfer<'_> {
         &self,
         original: &OriginalVersion,
     ) -> Result<Option<String>, ReplicationFailure> {
-        let version_id = self.task_view.task.version;
+        let version = self.queued_task.task.version;
         let has_usable_source_id =
-            version_id.foreign_id.is_some() && self.has_unambiguous_id(original).await?;
-        Ok(has_usable_source_id.then(|| version_id.to_string()))
+            version.foreign_id.is_some() && self.has_unambiguous_id(original).await?;
+        Ok(has_usable_source_id.then(|| version.to_string()))
     }
 
     /// Whether the original's S3 version id is safe to look up at the destination. Only the id
@@ -237,7 +239,7 @@ impl VersionTransfer<'_> {
         &self,
         original: &OriginalVersion,
     ) -> Result<bool, ReplicationFailure> {
-        if !self.task_view.task.version.is_null() {
+        if !self.queued_task.task.version.is_null() {
             return Ok(true);
         }
         let lookup = self
@@ -262,7 +264,7 @@ impl VersionTransfer<'_> {
         newest_version: Option<&ListedVersion>,
         original: &OriginalVersion,
     ) -> Result<bool, ReplicationFailure> {
-        let task = &self.task_view.task;
+        let task = &self.queued_task.task;
         let modified_ms = match original {
             OriginalVersion::DeleteMarker { modified_ms } => *modified_ms,
             OriginalVersion::Object { manifest, .. } => manifest.modified_ms,
@@ -287,7 +289,7 @@ impl VersionTransfer<'_> {
         let OriginalVersion::Object { manifest, .. } = original else {
             return Ok(candidate.is_delete_marker);
         };
-        let task = &self.task_view.task;
+        let task = &self.queued_task.task;
         adoption::is_replica(
             self.source,
             self.destination_bucket,
@@ -301,7 +303,7 @@ impl VersionTransfer<'_> {
     async fn read_original_metadata(&self) -> Result<OriginalVersion, ReplicationFailure> {
         let object = match self
             .source
-            .open_version(&self.task_view.task, ReadRange::Head)
+            .open_version(&self.queued_task.task, ReadRange::Head)
             .await
         {
             Err(ReadError::DeleteMarker { modified_ms, .. }) => {
@@ -371,7 +373,7 @@ impl VersionTransfer<'_> {
     /// Whether the destination already has the replica of a newer version of the key. This matters
     /// for stores other than tenfour, which order versions by arrival.
     async fn has_newer_replica(&self) -> Result<bool, ReplicationFailure> {
-        let Some(newer_id) = &self.task_view.newer_destination_version_id else {
+        let Some(newer_id) = &self.queued_task.newer_destination_version_id else {
             return Ok(false);
         };
         let lookup = self
@@ -385,7 +387,7 @@ impl VersionTransfer<'_> {
     async fn create_replica(
         &self,
         original: &OriginalVersion,
-        previous_newest_id: Option<String>,
+        previous_destination_version_id: Option<String>,
     ) -> Result<Option<String>, ReplicationFailure> {
         let is_multipart = matches!(
             original,
@@ -397,10 +399,15 @@ impl VersionTransfer<'_> {
         if self.destination_bucket.keeps_version_identity() && !is_multipart {
             return self.send_original(original, None).await;
         }
-        let claim = Claim::acquire(self.source, &self.task_view.task, previous_newest_id).await?;
+        let claim = Claim::acquire(
+            self.source,
+            &self.queued_task.task,
+            previous_destination_version_id,
+        )
+        .await?;
         tokio::select! {
             result = self.send_original(original, is_multipart.then_some(&claim)) => result,
-            failure = claim.keep_renewing() => Err(failure),
+            failure = claim.renew_until_failure() => Err(failure),
         }
     }
 
@@ -421,7 +428,7 @@ impl VersionTransfer<'_> {
         let upload = ReplicaUpload {
             source: self.source,
             destination_bucket: self.destination_bucket,
-            task: &self.task_view.task,
+            task: &self.queued_task.task,
             manifest,
             headers,
         };
@@ -447,7 +454,7 @@ impl VersionTransfer<'_> {
         };
         if self.destination_bucket.keeps_version_identity() {
             let identity = VersionIdentity {
-                id: self.task_view.task.version,
+                id: self.queued_task.task.version,
                 modified_ms,
                 etag,
                 ..VersionIdentity::default()

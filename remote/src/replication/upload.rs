@@ -63,7 +63,7 @@ impl ReplicaUpload<'_> {
         &self,
         claim: &Claim<'_>,
     ) -> Result<Option<String>, ReplicationFailure> {
-        let attempt = self.task.attempt.as_ref();
+        let attempt = self.task.claim.as_ref();
         if let Some(old_upload_id) = attempt.and_then(|attempt| attempt.upload_id.as_deref()) {
             self.abort_multipart_upload(old_upload_id).await;
         }

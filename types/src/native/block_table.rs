@@ -49,8 +49,10 @@ impl BlockChecksumKind {
     /// Computes the block checksums of `data` and writes them to the start of `table`.
     pub fn fill_table(self, seed: u64, data: &[u8], table: &mut [u8]) {
         let mut crc = Digest::new_with_init_state(CrcAlgorithm::Crc64Nvme, seed);
-        let blocks = data.chunks(self.block_bytes()).enumerate();
-        for ((index, block), entry) in blocks.zip(table.chunks_exact_mut(self.entry_bytes())) {
+        let indexed_blocks = data.chunks(self.block_bytes()).enumerate();
+        for ((index, block), entry) in
+            indexed_blocks.zip(table.chunks_exact_mut(self.entry_bytes()))
+        {
             match self {
                 Self::Crc64 => {
                     crc.update(block);

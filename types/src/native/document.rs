@@ -15,14 +15,14 @@ pub(crate) fn documented_vector_hex(name: &str) -> String {
     let section = PROTOCOL_DOC
         .split("\n### ")
         .find(|section| section.starts_with("Test vectors\n"));
-    let starts_vector = |line: &&str| {
+    let is_vector_start = |line: &&str| {
         line.strip_prefix(name)
             .is_some_and(|rest| rest.starts_with("  "))
     };
     let mut lines = section
         .unwrap_or_default()
         .lines()
-        .skip_while(|line| !starts_vector(line));
+        .skip_while(|line| !is_vector_start(line));
     let first_line = lines
         .next()
         .and_then(|line| line.strip_prefix(name))

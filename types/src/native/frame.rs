@@ -136,9 +136,9 @@ impl FrameVerifier {
     /// Verifies the frame at the start of `bytes`, and returns its message and the bytes after it.
     /// A rejected frame does not advance the sequence, but the caller should close the connection.
     pub fn open<'a>(&mut self, bytes: &'a [u8]) -> Result<(&'a [u8], &'a [u8]), FrameError> {
-        let message_and_rest = open(&self.key, self.expected_sequence, bytes)?;
+        let message_and_trailing_bytes = open(&self.key, self.expected_sequence, bytes)?;
         self.expected_sequence += 1;
-        Ok(message_and_rest)
+        Ok(message_and_trailing_bytes)
     }
 }
 

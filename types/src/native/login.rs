@@ -133,9 +133,9 @@ impl Greeting {
                 version: VERSION,
                 nonce,
             }),
-            Some((MAGIC, found, _, true)) => Err(DecodeError::Version {
+            Some((MAGIC, peer_version, _, true)) => Err(DecodeError::Version {
                 name: NAME,
-                found,
+                found: peer_version,
                 newest: VERSION,
             }),
             _ => Err(DecodeError::Malformed { name: NAME }),
@@ -226,8 +226,8 @@ pub fn parse_date_to_epoch_days(date: &str) -> Option<i64> {
 
 /// Converts days since the Unix epoch to `YYYYMMDD`, using Howard Hinnant's civil-from-days
 /// algorithm.
-pub fn format_date(days_since_epoch: i64) -> String {
-    let shifted_days = days_since_epoch + 719_468;
+pub fn format_date(epoch_days: i64) -> String {
+    let shifted_days = epoch_days + 719_468;
     let era = shifted_days.div_euclid(146_097);
     let day_of_era = shifted_days.rem_euclid(146_097);
     let year_of_era =
@@ -271,13 +271,13 @@ pub struct TransportBinding {
 }
 
 impl TransportBinding {
-    /// Creates the binding for a connection over the transport `provider_name` (`shm`, `tcp` or
+    /// Creates the binding for a connection over the transport `transport_name` (`shm`, `tcp` or
     /// `verbs`). `channel_binding` is set if the connection is encrypted.
     ///
     /// Returns `None` if the connection is plaintext although this side wants encryption and the
     /// peer supports it. That indicates a downgrade attack.
     pub fn new(
-        provider_name: &str,
+        transport_name: &str,
         channel_binding: Option<[u8; 32]>,
         wants_encryption: bool,
         peer_greeting: &Greeting,
@@ -285,7 +285,7 @@ impl TransportBinding {
         let is_downgraded =
             channel_binding.is_none() && wants_encryption && peer_greeting.can_encrypt();
         (!is_downgraded).then(|| Self {
-            code: transport_code(provider_name),
+            code: transport_code(transport_name),
             channel_binding,
         })
     }
@@ -375,8 +375,8 @@ impl LoginSecrets {
 }
 
 /// Returns the code that identifies a transport in the transcript, or 0 for an unknown transport.
-pub fn transport_code(provider_name: &str) -> u8 {
-    match provider_name {
+pub fn transport_code(transport_name: &str) -> u8 {
+    match transport_name {
         "shm" => 1,
         "tcp" => 2,
         "verbs" => 3,

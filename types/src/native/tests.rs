@@ -73,7 +73,7 @@ fn any_read_options() -> impl Strategy<Value = Read> {
         )
 }
 
-fn any_body_descriptor() -> impl Strategy<Value = Content> {
+fn any_content() -> impl Strategy<Value = Content> {
     let mode = prop_oneof![
         Just(TransferMode::Inline),
         Just(TransferMode::Push),
@@ -129,7 +129,7 @@ fn any_operation() -> impl Strategy<Value = Operation> {
             proptest::option::of(any_remote_buffer())
         )
             .prop_map(|(read, destination)| Operation::Get { read, destination }),
-        (any_headers(), any_precondition(), any_body_descriptor()).prop_map(
+        (any_headers(), any_precondition(), any_content()).prop_map(
             |(headers, precondition, content)| {
                 Operation::Put {
                     headers,
@@ -152,7 +152,7 @@ fn any_operation() -> impl Strategy<Value = Operation> {
             headers,
             checksum: Some((ChecksumKind::Crc32, true))
         }),
-        (".{0,30}", any::<u32>(), any_body_descriptor()).prop_map(|(upload, number, content)| {
+        (".{0,30}", any::<u32>(), any_content()).prop_map(|(upload, number, content)| {
             Operation::UploadPart {
                 upload,
                 number,
@@ -463,13 +463,13 @@ fn proofs_match_only_for_identical_inputs() {
     let derive_secrets = |secret: &str,
                           client_greeting: &Greeting,
                           gateway_greeting: &Greeting,
-                          transport_id: u8,
+                          transport_byte: u8,
                           credential_scope: (&str, &str, &str)| {
         LoginSecrets::new(
             SigningKey::derive_for_s3(secret, credential_scope.1, credential_scope.2),
             client_greeting,
             gateway_greeting,
-            transport_id,
+            transport_byte,
             credential_scope,
         )
     };
@@ -564,7 +564,7 @@ fn login_is_bound_to_its_encrypted_connection() {
     let make_greeting = |can_encrypt| Greeting::new([1; 32]).with_encryption(can_encrypt);
     assert!(make_greeting(true).can_encrypt() && !make_greeting(false).can_encrypt());
     let compute_proof = |can_encrypt, channel_binding| {
-        let (key, credential_scope) = (
+        let (signing_key, credential_scope) = (
             SigningKey::derive_for_s3("secret", "20261224", "here"),
             ("user", "20261224", "here"),
         );
@@ -572,7 +572,7 @@ fn login_is_bound_to_its_encrypted_connection() {
             TransportBinding::new("tcp", channel_binding, false, &make_greeting(can_encrypt))
                 .unwrap();
         LoginSecrets::new(
-            key,
+            signing_key,
             &make_greeting(can_encrypt),
             &Greeting::new([2; 32]),
             transport,

@@ -16,12 +16,12 @@ const OBJECT_CRC64: [u8; 8] = 0x4bb2_40fd_7722_0188_u64.to_be_bytes();
 
 fn greetings_and_secrets() -> (Greeting, Greeting, LoginSecrets) {
     let (client_greeting, gateway_greeting) = (Greeting::new([3; 32]), Greeting::new([4; 32]));
-    let key = SigningKey::derive_for_s3(SECRET_KEY, CREDENTIAL_SCOPE.1, CREDENTIAL_SCOPE.2);
+    let signing_key = SigningKey::derive_for_s3(SECRET_KEY, CREDENTIAL_SCOPE.1, CREDENTIAL_SCOPE.2);
     (
         client_greeting,
         gateway_greeting,
         LoginSecrets::new(
-            key,
+            signing_key,
             &client_greeting,
             &gateway_greeting,
             TCP_TRANSPORT_CODE,
@@ -150,7 +150,7 @@ fn login_matches_documented_vectors() {
         region,
         proof: secrets.client_proof(),
     };
-    let keys = secrets.session_keys();
+    let session_keys = secrets.session_keys();
     assert_documented(&[
         ("client's greeting", &client_greeting.encode()),
         ("gateway's greeting", &gateway_greeting.encode()),
@@ -162,8 +162,8 @@ fn login_matches_documented_vectors() {
         ("login transcript", &secrets.transcript_hash()),
         ("client proof", &secrets.client_proof()),
         ("gateway proof", &secrets.gateway_proof()),
-        ("client to gateway", &keys.to_gateway),
-        ("gateway to client", &keys.to_client),
+        ("client to gateway", &session_keys.to_gateway),
+        ("gateway to client", &session_keys.to_client),
         ("Login", &login.to_bytes()),
         (
             "LoginAnswer",
@@ -181,9 +181,9 @@ fn encrypted_login_matches_documented_vectors() {
         std::array::from_fn(|i| u8::from_str_radix(&binding_hex[2 * i..2 * i + 2], 16).unwrap());
     let transport =
         TransportBinding::new("tcp", Some(channel_binding), true, &gateway_greeting).unwrap();
-    let key = SigningKey::derive_for_s3(SECRET_KEY, CREDENTIAL_SCOPE.1, CREDENTIAL_SCOPE.2);
+    let signing_key = SigningKey::derive_for_s3(SECRET_KEY, CREDENTIAL_SCOPE.1, CREDENTIAL_SCOPE.2);
     let secrets = LoginSecrets::new(
-        key,
+        signing_key,
         &client_greeting,
         &gateway_greeting,
         transport,
@@ -197,12 +197,15 @@ fn encrypted_login_matches_documented_vectors() {
 
 #[test]
 fn messages_and_frames_match_documented_vectors() {
-    let keys = greetings_and_secrets().2.session_keys();
+    let session_keys = greetings_and_secrets().2.session_keys();
     let (put_bytes, get_bytes) = (
         sample_put_request().to_bytes(),
         sample_get_request().to_bytes(),
     );
-    let client_frames = sign_frames(keys.to_gateway, &[put_bytes.clone(), get_bytes.clone()]);
+    let client_frames = sign_frames(
+        session_keys.to_gateway,
+        &[put_bytes.clone(), get_bytes.clone()],
+    );
     let mut slot_contents = client_frames[0].clone();
     slot_contents.resize(slot_body_offset(put_bytes.len()), 0);
     slot_contents.extend_from_slice(OBJECT_DATA);
@@ -212,7 +215,7 @@ fn messages_and_frames_match_documented_vectors() {
         transport: "tcp".to_owned(),
     });
     let gateway_frames = sign_frames(
-        keys.to_client,
+        session_keys.to_client,
         &[
             welcome.to_bytes(),
             sample_put_reply().to_bytes(),

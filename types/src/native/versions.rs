@@ -35,9 +35,9 @@ impl<'a> VersionSelector<'a> {
         match self {
             Self::None => bucket.to_owned(),
             Self::ReportVersions => format!("{bucket}?{VERSIONS_QUERY}"),
-            Self::Id(id) => format!("{bucket}?{VERSION_ID_QUERY}={id}"),
+            Self::Id(version_id) => format!("{bucket}?{VERSION_ID_QUERY}={version_id}"),
             Self::Open(None) => format!("{bucket}?{OPEN_QUERY}"),
-            Self::Open(Some(id)) => format!("{bucket}?{OPEN_QUERY}={id}"),
+            Self::Open(Some(version_id)) => format!("{bucket}?{OPEN_QUERY}={version_id}"),
             Self::Handle(handle_id) => format!("{bucket}?{HANDLE_QUERY}={handle_id}"),
         }
     }
@@ -45,12 +45,12 @@ impl<'a> VersionSelector<'a> {
     /// Splits a bucket field into the bucket name and the selector. An unknown suffix is left in
     /// the name, so that name validation rejects it.
     pub fn split_bucket_field(bucket_field: &'a str) -> (&'a str, Self) {
-        let parse_query = |(bucket_name, query): (&'a str, &'a str)| {
+        let parse_selector = |(bucket_name, query): (&'a str, &'a str)| {
             let selector = match query.split_once('=') {
                 None if query == VERSIONS_QUERY => Self::ReportVersions,
                 None if query == OPEN_QUERY => Self::Open(None),
-                Some((VERSION_ID_QUERY, id)) => Self::Id(id),
-                Some((OPEN_QUERY, id)) => Self::Open(Some(id)),
+                Some((VERSION_ID_QUERY, version_id)) => Self::Id(version_id),
+                Some((OPEN_QUERY, version_id)) => Self::Open(Some(version_id)),
                 Some((HANDLE_QUERY, handle_id)) => Self::Handle(handle_id.parse().ok()?),
                 _ => return None,
             };
@@ -58,7 +58,7 @@ impl<'a> VersionSelector<'a> {
         };
         bucket_field
             .split_once('?')
-            .and_then(parse_query)
+            .and_then(parse_selector)
             .unwrap_or((bucket_field, Self::None))
     }
 }

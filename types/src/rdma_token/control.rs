@@ -200,7 +200,7 @@ impl PrepareRequest {
     }
 
     pub fn to_headers(&self) -> HeaderList {
-        let method = if self.op == TransferDirection::Get {
+        let operation_name = if self.op == TransferDirection::Get {
             "GET"
         } else {
             "PUT"
@@ -210,7 +210,7 @@ impl PrepareRequest {
             (TOKEN, self.queue_pair.to_string()),
             (PSN, self.psn.to_string()),
             (COOKIE, format!("{:08x}", self.cookie)),
-            (OP, method.to_owned()),
+            (OP, operation_name.to_owned()),
             (TARGET, self.object_path.clone()),
             (SIZE, self.bytes.to_string()),
             (OFFSET, self.offset.to_string()),
@@ -235,7 +235,8 @@ pub struct ReadyRequest {
 impl ReadyRequest {
     pub fn from_headers(headers: &(impl HeaderLookup + ?Sized)) -> Result<Self, ControlError> {
         check_hipobj_protocol(headers)?;
-        let parse_header = |name, max_digits: usize, expected_format| match headers.header(name) {
+        let parse_hex_header = |name, max_digits: usize, expected_format| match headers.header(name)
+        {
             None => Ok(None),
             Some(text) => parse_hex(text, 1..=max_digits)
                 .map(Some)
@@ -245,11 +246,11 @@ impl ReadyRequest {
         Ok(Self {
             session: headers.required_header(SESSION)?.parse()?,
             cookie: parse_cookie(headers)?,
-            queue_pair_number: parse_header(QPN, 8, "1 to 8 hexadecimal digits")?
+            queue_pair_number: parse_hex_header(QPN, 8, "1 to 8 hexadecimal digits")?
                 .map(to_u32)
                 .filter(|number| *number != 0),
-            address: parse_header(MR_ADDR, 16, "1 to 16 hexadecimal digits")?.unwrap_or(0),
-            key: to_u32(parse_header(MR_RKEY, 8, "1 to 8 hexadecimal digits")?.unwrap_or(0)),
+            address: parse_hex_header(MR_ADDR, 16, "1 to 16 hexadecimal digits")?.unwrap_or(0),
+            key: to_u32(parse_hex_header(MR_RKEY, 8, "1 to 8 hexadecimal digits")?.unwrap_or(0)),
         })
     }
 

@@ -43,14 +43,14 @@ impl DcDescriptor {
         let registered_range = (self.address, u64::from(self.bytes));
         let last_address =
             |(address, bytes): (u64, u64)| address.checked_add(bytes.checked_sub(1)?);
-        let is_within_registration = |buffer: &(u64, u64)| {
+        let is_within_registered_range = |buffer: &(u64, u64)| {
             buffer.0 >= registered_range.0
                 && last_address(*buffer)
                     .is_some_and(|last| Some(last) <= last_address(registered_range))
         };
         let buffer = self
             .appended_buffer
-            .filter(is_within_registration)
+            .filter(is_within_registered_range)
             .unwrap_or(registered_range);
         last_address(buffer).map(|_| buffer)
     }
@@ -248,9 +248,9 @@ impl QueuePairToken {
 
     fn encode(&self) -> [u8; 44] {
         let mut bytes = [0; 44];
-        let transport = [u8::from(self.transport == QueuePairTransport::Rc)];
+        let transport_byte = [u8::from(self.transport == QueuePairTransport::Rc)];
         let fields: [&[u8]; 8] = [
-            &transport,
+            &transport_byte,
             &self.number.to_le_bytes(),
             &self.gid,
             &self.key.to_le_bytes(),
@@ -268,14 +268,14 @@ impl QueuePairToken {
     }
 
     fn decode(bytes: &[u8; 44]) -> Option<Self> {
-        let (&[transport], rest) = bytes.split_first_chunk()?;
+        let (&[transport_byte], rest) = bytes.split_first_chunk()?;
         let (queue_pair_number, rest) = rest.split_first_chunk()?;
         let (gid, rest) = rest.split_first_chunk()?;
         let (remote_key, rest) = rest.split_first_chunk()?;
         let (address, rest) = rest.split_first_chunk()?;
         let (length, rest) = rest.split_first_chunk()?;
         let (&[port], rest) = rest.split_first_chunk()?;
-        let transport = match transport {
+        let transport = match transport_byte {
             0 => QueuePairTransport::Dc,
             1 => QueuePairTransport::Rc,
             _ => return None,

@@ -46,8 +46,8 @@ fn any_rc_token() -> impl Strategy<Value = RcToken> {
         .prop_filter("inside the address space", |(_, address, bytes, _)| {
             address.checked_add(bytes - 1).is_some()
         })
-        .prop_map(|(session, address, bytes, remote_key)| RcToken {
-            session: SessionId(session),
+        .prop_map(|(session_bytes, address, bytes, remote_key)| RcToken {
+            session: SessionId(session_bytes),
             address,
             bytes,
             key: remote_key,
@@ -64,11 +64,11 @@ fn any_queue_pair_token() -> impl Strategy<Value = QueuePairToken> {
         any::<u64>(),
     )
         .prop_map(
-            |(number, (gid, port, lid), remote_key, address, bytes)| QueuePairToken {
+            |(queue_pair_number, (gid, port, lid), remote_key, address, bytes)| QueuePairToken {
                 key: remote_key,
                 address,
                 bytes,
-                ..QueuePairToken::new(number, gid, port, lid)
+                ..QueuePairToken::new(queue_pair_number, gid, port, lid)
             },
         )
 }
@@ -193,11 +193,11 @@ fn dc_descriptor_yields_transfer_buffer() {
         };
         descriptor.buffer()
     };
-    let full_registration = Some((0x7f12_a400_0000, 1 << 20));
-    assert_eq!(buffer_with_suffix(""), full_registration);
+    let registered_range = Some((0x7f12_a400_0000, 1 << 20));
+    assert_eq!(buffer_with_suffix(""), registered_range);
     assert_eq!(
         buffer_with_suffix(":00007f12a4000000:0000000000100000"),
-        full_registration
+        registered_range
     );
     assert_eq!(
         buffer_with_suffix(":00007f12a4001000:0000000000002000"),
@@ -210,13 +210,13 @@ fn dc_descriptor_yields_transfer_buffer() {
     ] {
         assert_eq!(
             buffer_with_suffix(out_of_range_suffix),
-            full_registration,
+            registered_range,
             "{out_of_range_suffix}"
         );
     }
     assert_eq!(
         buffer_with_suffix(":00007f12a4001000:0000000000000000"),
-        full_registration
+        registered_range
     );
     // A buffer that is empty or ends beyond the address space is rejected.
     for invalid_text in [

@@ -298,8 +298,8 @@ impl FromStr for VersionRef {
         if text == NULL_VERSION_ID {
             return Ok(Self::Null);
         }
-        if let Some((position, foreign_id_text)) = text.split_once(LISTING_MARKER_SEPARATOR) {
-            let sequence = parse_position(position).ok_or(VersionIdError)?.sequence;
+        if let Some((position_hex, foreign_id_text)) = text.split_once(LISTING_MARKER_SEPARATOR) {
+            let sequence = parse_position(position_hex).ok_or(VersionIdError)?.sequence;
             return Ok(Self::Id(VersionId::imported(
                 sequence,
                 foreign_id_text.parse()?,
@@ -311,11 +311,11 @@ impl FromStr for VersionRef {
 
 /// Parses a version's `sequence` and `nonce` from 32 lower-case hexadecimal digits.
 fn parse_position(text: &str) -> Option<VersionId> {
-    let is_valid = text.len() == 32
+    let is_valid_hex = text.len() == 32
         && text
             .bytes()
             .all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
-    let (sequence_hex, nonce_hex) = text.split_at_checked(16).filter(|_| is_valid)?;
+    let (sequence_hex, nonce_hex) = text.split_at_checked(16).filter(|_| is_valid_hex)?;
     let parse_hex = |digits| u64::from_str_radix(digits, 16).ok();
     Some(VersionId::new(
         parse_hex(sequence_hex)?,

@@ -109,7 +109,7 @@ impl CommandLimiter {
 }
 
 /// Waits for the command to end, and responds with its result.
-pub async fn wait_for_result_response(
+pub async fn respond_with_final_result(
     mut events: mpsc::Receiver<CommandEvent>,
 ) -> Result<HttpResponse, ApiError> {
     let mut result = Value::Null;

@@ -103,7 +103,7 @@ impl<E: Into<ApiError>> From<E> for AdminError {
 }
 
 /// Authenticates and handles an admin request.
-pub async fn handle(
+pub async fn handle_admin_request(
     api: &ApiHandler,
     parts: &mut Parts,
     body: Incoming,
@@ -187,7 +187,7 @@ async fn run_command(
         ));
     }
     let command_registry = api
-        .admin
+        .admin_state
         .command_registry
         .as_ref()
         .ok_or(InvalidCommand::Unknown)?;
@@ -219,18 +219,19 @@ async fn run_command(
         )
         .is_allowed,
     };
-    let events =
-        api.admin
-            .command_limiter
-            .start(command, caller_permissions, &call.request_context)?;
-    let accepted_types = parts
+    let events = api.admin_state.command_limiter.start(
+        command,
+        caller_permissions,
+        &call.request_context,
+    )?;
+    let accept_header = parts
         .headers
         .get(ACCEPT)
         .and_then(|value| value.to_str().ok());
-    if accepted_types.is_some_and(|types| types.contains(commands::EVENT_STREAM_MEDIA_TYPE)) {
+    if accept_header.is_some_and(|types| types.contains(commands::EVENT_STREAM_MEDIA_TYPE)) {
         Ok(command::event_stream_response(events))
     } else {
-        command::wait_for_result_response(events).await
+        command::respond_with_final_result(events).await
     }
 }
 
@@ -245,7 +246,7 @@ async fn authorize_and_dispatch(
     Ok(match route {
         Route::WhoAmI => describe_caller(call, &identity, &config),
         Route::ClusterOverview => {
-            api.admin
+            api.admin_state
                 .overview_cache
                 .overview_json(admin_handles()?.metadata, &config)
                 .await?
@@ -254,37 +255,37 @@ async fn authorize_and_dispatch(
             cluster::bucket_usage_page(admin_handles()?.metadata, &config, &call.parameters).await?
         }
         Route::NodeAction(node_id, node_action) => {
-            let outcome = node_actions::run_node_action(
+            let outcome_description = node_actions::run_node_action(
                 admin_handles()?.metadata,
                 node_id,
                 node_action,
                 &parse_body(body)?,
             )
             .await?;
-            api.admin.overview_cache.invalidate().await;
-            json!({ "told": outcome })
+            api.admin_state.overview_cache.invalidate().await;
+            json!({ "told": outcome_description })
         }
         Route::OpenApi => {
             let command_paths = api
-                .admin
+                .admin_state
                 .command_registry
                 .as_ref()
                 .map(|command_registry| command_registry.openapi_paths());
             commands::openapi_document(command_paths.unwrap_or_default())
         }
         Route::TrafficMetrics => process::traffic_metrics(api, &admin_handles()?),
-        Route::Audit => process::recent_requests(&api.admin.audit_log, &call.parameters)?,
+        Route::Audit => process::recent_requests(&api.admin_state.audit_log, &call.parameters)?,
         Route::ExplainAccess => explain_access(&config, parse_body(body)?)?,
         Route::AllowedActions => permissions::allowed_actions(api, call, &identity, &config)?,
         Route::UsableBuckets => permissions::usable_buckets(api, call, &identity, &config).await?,
         Route::History => api
-            .admin
+            .admin_state
             .metrics_history
             .chart_points_json(&call.parameters)?,
         Route::ReplicasAndBackups => {
             services::replicas_and_backups(admin_handles()?.metadata).await?
         }
-        Route::Deployment => json!(api.admin.deployment),
+        Route::Deployment => json!(api.admin_state.deployment),
     })
 }
 

@@ -43,7 +43,7 @@ pub async fn run_node_action(
         Handle::current().block_on(dispatch_node_action(&metadata, node_id, action, options))
     });
     match task.await {
-        Ok(outcome) => outcome,
+        Ok(result) => result,
         Err(error) => Err(ApiError::new("InternalError", 500, error.to_string()).into()),
     }
 }

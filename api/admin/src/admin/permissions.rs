@@ -44,8 +44,7 @@ pub fn allowed_actions(
     identity: &Arc<Identity>,
     config: &Config,
 ) -> Result<Value, ApiError> {
-    let permission_checker =
-        PermissionProbe::new(config, call.require_signer()?.0, identity.clone());
+    let permission_probe = PermissionProbe::new(config, call.require_signer()?.0, identity.clone());
     let Some(bucket_name) = call.parameters.get("bucket") else {
         let mut actions = iam::allowed_actions(call, identity, config);
         let cluster_actions = CLUSTER_ACTIONS
@@ -53,7 +52,7 @@ pub fn allowed_actions(
             .filter(|action| is_cluster_action_allowed(call, identity, config, action));
         actions.extend(
             cluster_actions
-                .chain(permission_checker.actions_allowed_somewhere())
+                .chain(permission_probe.actions_allowed_somewhere())
                 .map(str::to_owned),
         );
         return Ok(json!({ "actions": actions }));
@@ -69,15 +68,14 @@ pub fn allowed_actions(
         )
     })?;
     let key_prefix = call.parameters.get("prefix").unwrap_or_default();
-    let actions =
-        permission_checker.allowed_actions(bucket, key_prefix, call.parameters.get("key"));
+    let actions = permission_probe.allowed_actions(bucket, key_prefix, call.parameters.get("key"));
     let event_target_arns = if actions.contains(&"s3:PutBucketNotification") {
-        api.backend.event_targets().arns()
+        api.backend.event_targets().target_arns()
     } else {
         Vec::new()
     };
     Ok(
-        json!({ "actions": actions, "prefixes": permission_checker.prefixes_with_extra_access(bucket, key_prefix), "event_targets": event_target_arns }),
+        json!({ "actions": actions, "prefixes": permission_probe.prefixes_with_extra_access(bucket, key_prefix), "event_targets": event_target_arns }),
     )
 }
 
@@ -92,11 +90,11 @@ struct PageCursor {
 
 impl PageCursor {
     fn parse(token: &str) -> Option<Self> {
-        let (bucket_name, skip_count) = token.split_once('/')?;
+        let (bucket_name, skip_count_text) = token.split_once('/')?;
         let bucket_name = Some(bucket_name).filter(|name| !name.is_empty());
         Some(Self {
             last_visible_bucket: bucket_name.map(BucketName::new).transpose().ok()?,
-            hidden_buckets_to_skip: skip_count.parse().ok()?,
+            hidden_buckets_to_skip: skip_count_text.parse().ok()?,
         })
     }
 
@@ -162,15 +160,15 @@ pub async fn usable_buckets(
     })?;
     let bucket_name_prefix = call.parameters.get("prefix").unwrap_or_default().to_owned();
     let can_see_all_buckets = is_cluster_action_allowed(call, identity, config, GET_CLUSTER_ACTION);
-    let checker_inputs = (
+    let probe_inputs = (
         config.clone(),
         call.require_signer()?.0.clone(),
         identity.clone(),
     );
     // Evaluating the policies of thousands of buckets would stall an async worker.
     let task = spawn_blocking(move || {
-        let (config, requester, identity) = checker_inputs;
-        let permission_checker = PermissionProbe::new(&config, &requester, identity);
+        let (config, requester, identity) = probe_inputs;
+        let permission_probe = PermissionProbe::new(&config, &requester, identity);
         let start_after = cursor.last_visible_bucket.clone();
         let start_after = start_after
             .as_ref()
@@ -182,7 +180,7 @@ pub async fn usable_buckets(
         let buckets =
             buckets.filter(|bucket| bucket.name.as_str().starts_with(&bucket_name_prefix));
         find_page(buckets, cursor, limit, |bucket| {
-            can_see_all_buckets || permission_checker.has_non_public_access(bucket)
+            can_see_all_buckets || permission_probe.has_non_public_access(bucket)
         })
     });
     let (page, next_cursor) = task
@@ -191,7 +189,7 @@ pub async fn usable_buckets(
     let can_see_usage = |bucket: &Bucket| {
         can_see_all_buckets || identity.canonical_id.as_ref() == Some(&bucket.owner)
     };
-    let usage_bucket_ids: Vec<BucketId> = page
+    let ids_with_visible_usage: Vec<BucketId> = page
         .iter()
         .filter(|bucket| can_see_usage(bucket))
         .map(|bucket| bucket.id)
@@ -200,11 +198,11 @@ pub async fn usable_buckets(
     let usages = match api
         .backend
         .admin_handles()
-        .filter(|_| !usage_bucket_ids.is_empty())
+        .filter(|_| !ids_with_visible_usage.is_empty())
     {
         Some(handles) => handles
             .metadata
-            .bucket_usages(&usage_bucket_ids)
+            .bucket_usages(&ids_with_visible_usage)
             .await
             .ok()
             .flatten(),

@@ -20,12 +20,14 @@ pub fn traffic_metrics(api: &ApiHandler, handles: &AdminHandles<'_>) -> Value {
         .snapshot()
         .into_iter()
         .chain(api.backend.keys().master_key_metrics());
-    let counters: BTreeMap<String, u64> = counters.chain(api.admin.audit_log.counters()).collect();
+    let counters: BTreeMap<String, u64> = counters
+        .chain(api.admin_state.audit_log.counters())
+        .collect();
     let metrics = handles.counters.requests.metrics();
     let bytes_received: u64 = metrics.flows.iter().map(|traffic| traffic.received).sum();
     let bytes_sent: u64 = metrics.flows.iter().map(|traffic| traffic.sent).sum();
     json!({
-        "gateway": handles.gateway_name, "uptime_seconds": api.admin.started_at.elapsed().as_secs_f64(), "counters": counters,
+        "gateway": handles.gateway_name, "uptime_seconds": api.admin_state.started_at.elapsed().as_secs_f64(), "counters": counters,
         "requests": metrics.requests.iter().map(latency_json).collect::<Vec<_>>(), "bytes_in": bytes_received, "bytes_out": bytes_sent,
     })
 }

@@ -114,7 +114,7 @@ impl ConsoleHandler {
                     .insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
                 response
             }
-            "sign-in/begin" => self.sign_in.start(parts, is_tls).await,
+            "sign-in/begin" => self.sign_in.redirect_to_provider(parts, is_tls).await,
             "sign-in/done" => self.sign_in.handle_callback(parts, is_tls).await,
             _ => match tenfour_console::find_asset(page_path) {
                 Some(asset) => asset_response(asset, &parts.headers),

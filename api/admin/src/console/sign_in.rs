@@ -55,7 +55,7 @@ impl SignInHandler {
     }
 
     /// Redirects the browser to the provider named in the query.
-    pub async fn start(&self, parts: &Parts, is_tls: bool) -> HttpResponse {
+    pub async fn redirect_to_provider(&self, parts: &Parts, is_tls: bool) -> HttpResponse {
         let start_attempt = async {
             let query = parse_query(parts);
             let provider_name = query.get("provider").unwrap_or_default();
@@ -81,7 +81,7 @@ impl SignInHandler {
             Ok((authorization_url, cookie_value))
         };
         match start_attempt.await {
-            Ok((authorization_url, cookie_value)) => with_cookie(
+            Ok((authorization_url, cookie_value)) => with_sign_in_cookie(
                 redirect_response(&authorization_url),
                 &cookie_value,
                 ATTEMPT_TIMEOUT_SECONDS,
@@ -151,7 +151,7 @@ impl SignInHandler {
             Ok(location) => redirect_response(&location),
             Err(error) => error_redirect(&error),
         };
-        with_cookie(response, "", 0, is_tls)
+        with_sign_in_cookie(response, "", 0, is_tls)
     }
 }
 
@@ -199,7 +199,7 @@ fn attempt_from_cookie(parts: &Parts) -> Option<(SignInAttempt, String)> {
     ))
 }
 
-fn with_cookie(
+fn with_sign_in_cookie(
     mut response: HttpResponse,
     cookie_value: &str,
     max_age_seconds: u64,

@@ -123,7 +123,7 @@ fn is_applied(change: &IdentityChange, config: &Config) -> bool {
         && change
             .put_users
             .iter()
-            .all(|user| config.users.get(&user.access_key) == Some(user))
+            .all(|key_record| config.users.get(&key_record.access_key) == Some(key_record))
         && change
             .removed_access_keys
             .iter()
@@ -152,18 +152,21 @@ fn to_identity_change(
                 enabled: true,
                 root: false,
             }),
-            AccessKeyChange::SetEnabled(enabled) => {
-                existing_key_record().map(|user| User { enabled, ..user })
-            }
-            AccessKeyChange::RenameUser(display_name) => existing_key_record().map(|user| User {
-                display_name,
-                ..user
+            AccessKeyChange::SetEnabled(enabled) => existing_key_record().map(|key_record| User {
+                enabled,
+                ..key_record
             }),
+            AccessKeyChange::RenameUser(display_name) => {
+                existing_key_record().map(|key_record| User {
+                    display_name,
+                    ..key_record
+                })
+            }
             AccessKeyChange::Remove => None,
-            AccessKeyChange::Retire => existing_key_record().map(|user| User {
+            AccessKeyChange::Retire => existing_key_record().map(|key_record| User {
                 enabled: false,
                 secret_key: generated_values.secret_key.clone(),
-                ..user
+                ..key_record
             }),
         };
         match key_record {

@@ -93,7 +93,7 @@ fn key_owner_name<'a>(ctx: &CallContext<'a>) -> Result<&'a str, ApiError> {
 
 /// `GetAccessKeyLastUsed`: checks that the access key exists, and returns the name of its user.
 /// [`append_last_use`] adds the rest of the response.
-pub(super) fn get_last_used(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+pub(super) fn get_access_key_last_used(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     let access_key_id = ctx.required_parameter("AccessKeyId")?;
     let user_name = ctx
         .directory

@@ -12,11 +12,11 @@ fn requested_role<'a>(ctx: &CallContext<'a>) -> Result<&'a Role, ApiError> {
 }
 
 fn parse_max_session_duration_s(ctx: &CallContext<'_>) -> Result<Option<u32>, ApiError> {
-    let seconds = ctx
+    let duration_s = ctx
         .optional_parameter("MaxSessionDuration")
         .map(str::parse)
         .transpose();
-    seconds.map_err(|_| {
+    duration_s.map_err(|_| {
         ApiError::new(
             "ValidationError",
             400,

@@ -99,12 +99,12 @@ fn render_source_policy(statement: &MatchedStatement<'_>) -> Xml {
         .policy_name
         .strip_prefix("policy ")
         .unwrap_or(statement.policy_name);
-    let (name, policy_type) = match policy_label.split_once(" of the ") {
+    let (policy_name, policy_type) = match policy_label.split_once(" of the ") {
         Some((name, holder_label)) => (name, holder_label.split(' ').next().unwrap_or_default()),
         None if builtin::find(policy_label).is_some() => (policy_label, "aws-managed"),
         None => (policy_label, "user-managed"),
     };
     Xml::default()
-        .text_element("SourcePolicyId", name)
+        .text_element("SourcePolicyId", policy_name)
         .text_element("SourcePolicyType", policy_type)
 }

@@ -59,7 +59,7 @@ pub(super) const OPERATIONS: &[(&str, ResourceKind, OperationHandler)] = &[
     (
         "GetAccessKeyLastUsed",
         AccessKeyOwner,
-        Read(keys::get_last_used),
+        Read(keys::get_access_key_last_used),
     ),
     ("CreateGroup", Group, Change(groups::create)),
     ("GetGroup", Group, Read(groups::get_group)),

@@ -23,7 +23,7 @@ const SESSION_SECONDS_MIN: u64 = 900;
 const SESSION_SECONDS_DEFAULT: u64 = 3600;
 
 pub async fn assume_role(api: &ApiHandler, call: &Call) -> Result<Xml, ApiError> {
-    let (_, identity) = call.require_signer()?;
+    let (_, caller_identity) = call.require_signer()?;
     let mut session_request = RoleSessionRequest::from_parameters(&call.parameters)?;
     if call.parameters.get("SerialNumber").is_some() || call.parameters.get("TokenCode").is_some() {
         let message = "MultiFactorAuthentication failed with invalid MFA one time pass code.";
@@ -45,13 +45,13 @@ pub async fn assume_role(api: &ApiHandler, call: &Call) -> Result<Xml, ApiError>
         session_request.inherited_condition_keys = inherited_condition_keys(&session.context);
     }
     let mut condition_keys =
-        caller::condition_keys(call, &iam_directory(&config), &identity.principal);
+        caller::condition_keys(call, &iam_directory(&config), &caller_identity.principal);
     if let Some(external_id) = call.parameters.get("ExternalId") {
         condition_keys.add("sts:ExternalId", external_id);
     }
     let attempt = AssumeRoleAttempt {
         call,
-        identity,
+        caller_identity,
         condition_keys,
         action: "sts:AssumeRole",
         is_chained,
@@ -106,7 +106,7 @@ impl<'a> RoleSessionRequest<'a> {
 pub struct AssumeRoleAttempt<'a> {
     pub call: &'a Call,
     /// The caller's principal and policies.
-    pub identity: &'a Identity,
+    pub caller_identity: &'a Identity,
     pub condition_keys: ConditionContext,
     /// The IAM action, such as `sts:AssumeRole`.
     pub action: &'static str,
@@ -135,7 +135,7 @@ impl AssumeRoleAttempt<'_> {
             .add("sts:RoleSessionName", session_request.session_name);
         session_request
             .tags
-            .add_to_context(&mut self.condition_keys);
+            .add_request_condition_keys(&mut self.condition_keys);
         let inherited_source_identity = session_request
             .inherited_condition_keys
             .iter()
@@ -271,14 +271,14 @@ impl AssumeRoleAttempt<'_> {
             permissions_boundary,
             session_policies,
             ..
-        } = self.identity;
-        let (caller_policies, boundary) = (
+        } = self.caller_identity;
+        let (caller_policies, permissions_boundary) = (
             identity_policies.as_slice(),
             permissions_boundary.as_deref(),
         );
         let applicable_policies = ApplicablePolicies {
             identity_policies: caller_policies,
-            permissions_boundary: boundary,
+            permissions_boundary,
             session_policies,
             resource_policy: Some(trust_policy),
             ..ApplicablePolicies::default()
@@ -304,7 +304,7 @@ impl AssumeRoleAttempt<'_> {
         decision: Decision,
     ) -> ApiError {
         self.record_decision(action, role_arn, decision);
-        let Identity { principal, .. } = self.identity;
+        let Identity { principal, .. } = self.caller_identity;
         let message = if principal.is_in_account() {
             format!(
                 "User: {} is not authorized to perform: {action} on resource: {role_arn}",
@@ -317,7 +317,7 @@ impl AssumeRoleAttempt<'_> {
     }
 
     fn record_decision(&self, action: &str, role_arn: &str, decision: Decision) {
-        let principal_arn = self.identity.principal.arn.clone();
+        let principal_arn = self.caller_identity.principal.arn.clone();
         let (action, resource_arn) = (action.to_owned(), role_arn.to_owned());
         self.call.request_context.record_verdict(Verdict {
             principal_arn,

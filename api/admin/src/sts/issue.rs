@@ -84,9 +84,9 @@ pub fn issue_credentials(
 ) -> Result<IssuedCredentials, ApiError> {
     let issued_at_s = now_ms() / 1000;
     let expires_at_s = issued_at_s + request.lifetime_seconds;
-    let mut condition_keys = request.session_condition_keys;
-    condition_keys.push(("aws:TokenIssueTime".to_owned(), format_date(issued_at_s)));
-    condition_keys.push(("aws:MultiFactorAuthPresent".to_owned(), "false".to_owned()));
+    let mut session_condition_keys = request.session_condition_keys;
+    session_condition_keys.push(("aws:TokenIssueTime".to_owned(), format_date(issued_at_s)));
+    session_condition_keys.push(("aws:MultiFactorAuthPresent".to_owned(), "false".to_owned()));
     let access_key = format_access_key_id(rand::random());
     let CredentialsRequest {
         subject,
@@ -97,7 +97,7 @@ pub fn issue_credentials(
         access_key,
         subject,
         policies: session_policies,
-        context: condition_keys,
+        context: session_condition_keys,
         issued_s: issued_at_s,
         expires_s: expires_at_s,
     };

@@ -132,11 +132,11 @@ impl SessionTags {
             key_value_pairs,
             transitive_tag_keys,
         }
-        .check_limits()
+        .into_validated()
     }
 
     /// Checks the tags against AWS's rules, and returns them unchanged if they are valid.
-    pub fn check_limits(self) -> Result<Self, ApiError> {
+    pub fn into_validated(self) -> Result<Self, ApiError> {
         let validation_failure =
             |message: &str| Err(ApiError::new("ValidationError", 400, message.to_owned()));
         if self.key_value_pairs.len() > TAGS_MAX || self.transitive_tag_keys.len() > TAGS_MAX {
@@ -182,13 +182,13 @@ impl SessionTags {
 
     /// Adds the condition keys that describe the requested tags, for authorizing the STS call
     /// itself.
-    pub fn add_to_context(&self, context: &mut ConditionContext) {
+    pub fn add_request_condition_keys(&self, condition_keys: &mut ConditionContext) {
         for (key, value) in &self.key_value_pairs {
-            context.add(&format!("aws:RequestTag/{key}"), value.clone());
-            context.add("aws:TagKeys", key.clone());
+            condition_keys.add(&format!("aws:RequestTag/{key}"), value.clone());
+            condition_keys.add("aws:TagKeys", key.clone());
         }
         for key in &self.transitive_tag_keys {
-            context.add(TRANSITIVE_TAG_KEYS, key.clone());
+            condition_keys.add(TRANSITIVE_TAG_KEYS, key.clone());
         }
     }
 
@@ -344,7 +344,7 @@ mod tests {
                 key_value_pairs: vec![(invalid_tag.0.into(), invalid_tag.1.into())],
                 transitive_tag_keys: Vec::new(),
             };
-            assert!(tags.check_limits().is_err());
+            assert!(tags.into_validated().is_err());
         }
     }
 }

@@ -104,7 +104,7 @@ pub async fn get_federation_token(api: &ApiHandler, call: &Call) -> Result<Xml, 
     let identity = requester.identity(&config).map_err(OpError::from)?;
     let mut condition_keys =
         caller::condition_keys(call, &iam_directory(&config), &identity.principal);
-    tags.add_to_context(&mut condition_keys);
+    tags.add_request_condition_keys(&mut condition_keys);
     let (session_policies, mut session_condition_keys) = (
         requested_session_policies(&config, &call.parameters)?,
         tags.new_session_condition_keys(&[])?,

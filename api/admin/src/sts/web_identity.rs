@@ -84,7 +84,7 @@ pub async fn assume_with_web_identity(api: &ApiHandler, call: &Call) -> Result<X
     let action = "sts:AssumeRoleWithWebIdentity";
     let attempt = AssumeRoleAttempt {
         call,
-        identity: &identity,
+        caller_identity: &identity,
         condition_keys: all_condition_keys,
         action,
         is_chained: false,
@@ -141,7 +141,7 @@ fn claims_to_condition_keys(provider_name: &str, claims: &Claims) -> Vec<(String
     }
     for (claim_name, value) in claims
         .iter()
-        .filter(|(claim, _)| !TOKEN_METADATA_CLAIMS.contains(&claim.as_str()))
+        .filter(|(claim_name, _)| !TOKEN_METADATA_CLAIMS.contains(&claim_name.as_str()))
     {
         let values = match value {
             Value::Bool(_) | Value::Number(_) => vec![value.to_string()],
@@ -171,7 +171,7 @@ fn parse_tags_and_source_identity(
         key_value_pairs,
         transitive_tag_keys: transitive_tag_keys.into_iter().map(str::to_owned).collect(),
     }
-    .check_limits()?;
+    .into_validated()?;
     let source_identity = claims
         .get(SOURCE_IDENTITY_CLAIM)
         .and_then(Value::as_str)

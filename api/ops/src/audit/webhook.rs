@@ -58,8 +58,8 @@ impl WebhookSink {
             if batch.iter().filter(|&&byte| byte == b'\n').count() > 1 {
                 self.batch_bytes_limit = batch.len() / 2;
             } else {
-                let accepts_empty_batch = self.webhook.send(to_json_array(&[])).await.is_ok();
-                return if accepts_empty_batch {
+                let is_probe_accepted = self.webhook.send(to_json_array(&[])).await.is_ok();
+                return if is_probe_accepted {
                     Ok(WriteOutcome::Rejected(batch.len()))
                 } else {
                     Err(error)

@@ -103,7 +103,7 @@ impl AuditSink {
 pub(super) struct AuditWriter {
     sink: AuditSink,
     queue: Arc<AuditQueue>,
-    last_warning_at: Option<Instant>,
+    last_failure_warning_at: Option<Instant>,
     /// Value of `AuditQueue::lines_dropped` when dropped lines were last reported.
     dropped_lines_at_last_warning: u64,
 }
@@ -113,7 +113,7 @@ impl AuditWriter {
         Self {
             sink,
             queue,
-            last_warning_at: None,
+            last_failure_warning_at: None,
             dropped_lines_at_last_warning: 0,
         }
     }
@@ -156,10 +156,10 @@ impl AuditWriter {
 
     fn warn_about_write_failure(&mut self, error: &str) {
         if self
-            .last_warning_at
+            .last_failure_warning_at
             .is_none_or(|warned_at| warned_at.elapsed() >= WARN_INTERVAL)
         {
-            self.last_warning_at = Some(Instant::now());
+            self.last_failure_warning_at = Some(Instant::now());
             tracing::warn!(
                 error,
                 "failed to write the audit log; buffering its lines and retrying"

@@ -105,7 +105,7 @@ impl Default for RequestCounters {
 
 impl RequestCounters {
     /// Enables per-bucket counters for the first `limit` buckets that receive requests.
-    pub fn set_bucket_limit(&self, limit: usize) {
+    pub fn set_max_tracked_buckets(&self, limit: usize) {
         self.max_tracked_buckets.store(limit, Ordering::Relaxed);
     }
 
@@ -197,13 +197,13 @@ impl RequestCounters {
         let mut metrics = RequestMetrics::default();
         for (index, histogram) in self.latency_histograms.iter().enumerate() {
             let histogram_snapshot = histogram.snapshot();
-            let (operation_status_index, transport_index) =
+            let (operation_and_status_index, transport_index) =
                 (index / TRANSPORT_NAMES.len(), index % TRANSPORT_NAMES.len());
             if histogram_snapshot.count() > 0 {
                 let operation =
-                    MetricsOperation::ALL[operation_status_index / STATUS_CLASSES.len()].name();
+                    MetricsOperation::ALL[operation_and_status_index / STATUS_CLASSES.len()].name();
                 let (status_class, transport) = (
-                    STATUS_CLASSES[operation_status_index % STATUS_CLASSES.len()].to_owned(),
+                    STATUS_CLASSES[operation_and_status_index % STATUS_CLASSES.len()].to_owned(),
                     TRANSPORT_NAMES[transport_index].to_owned(),
                 );
                 metrics.requests.push(RequestLatency {
@@ -459,7 +459,7 @@ mod tests {
             !counters.has_bucket_counters()
                 && counters.ensure_bucket_counters("a", |_| true).is_none()
         );
-        counters.set_bucket_limit(1);
+        counters.set_max_tracked_buckets(1);
         let bucket_counters = counters.ensure_bucket_counters("a\"b", |_| true).unwrap();
         counters.record(
             &CompletedRequest {

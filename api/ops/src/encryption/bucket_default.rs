@@ -37,8 +37,8 @@ impl DefaultEncryptionRule {
     /// Returns a bucket's rule, or `None` if it has none. A rule that cannot be parsed is treated
     /// as SSE-S3, so that nothing is stored unencrypted.
     pub fn from_settings(settings: &BucketSettings) -> Option<Self> {
-        let text = settings.documents.get(DOCUMENT_NAME)?;
-        let parse = || ParsedRule(Some(serde_json::from_str(text).unwrap_or_default()));
+        let rule_json = settings.documents.get(DOCUMENT_NAME)?;
+        let parse = || ParsedRule(Some(serde_json::from_str(rule_json).unwrap_or_default()));
         settings.parsed_cache.get_or_init(parse).0.clone()
     }
 
@@ -74,8 +74,8 @@ mod tests {
 
     #[test]
     fn bucket_default_round_trips() {
-        let rule_from_document = |text: &str| {
-            let documents = [(DOCUMENT_NAME.to_owned(), text.to_owned())]
+        let rule_from_document = |rule_json: &str| {
+            let documents = [(DOCUMENT_NAME.to_owned(), rule_json.to_owned())]
                 .into_iter()
                 .collect();
             DefaultEncryptionRule::from_settings(&BucketSettings {

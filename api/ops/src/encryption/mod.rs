@@ -300,7 +300,7 @@ impl WriteEncryption {
 
     /// Returns the encryption parameters, including the wrapped data key, or `None` for an
     /// unencrypted write.
-    pub fn encryption(&self) -> Option<&Encryption> {
+    pub fn encryption_params(&self) -> Option<&Encryption> {
         self.data_key_and_params
             .as_ref()
             .map(|(_, encryption)| encryption)

@@ -59,7 +59,7 @@ fn invalid_argument_error(message: impl Into<String>) -> Rejection {
 }
 
 /// Returns the error for combining SSE-C with another encryption method.
-pub fn conflicting_modes_error() -> Rejection {
+pub fn conflicting_methods_error() -> Rejection {
     invalid_argument_error(
         "Server Side Encryption with Customer provided key is incompatible with the encryption \
          method specified",
@@ -85,7 +85,7 @@ pub fn parse_for_write<T: AsRef<str>>(
         parse_customer_key(header_value, SSE_C_HEADERS, is_connection_secure)?
     {
         if sse_method.is_some() || key_id.is_some() {
-            return Err(conflicting_modes_error());
+            return Err(conflicting_methods_error());
         }
         return Ok(Some(EncryptionRequest::SseC(customer_key)));
     }
@@ -177,10 +177,10 @@ pub fn parse_customer_key<T: AsRef<str>>(
 }
 
 /// Returns the key's MD5 in base64, which clients use to identify the key.
-pub fn key_md5_base64(key: &CustomerKey) -> String {
-    let mut md5 = Md5::new();
-    md5.update(key.0.bytes());
-    BASE64.encode(md5.finish())
+pub fn key_md5_base64(customer_key: &CustomerKey) -> String {
+    let mut hasher = Md5::new();
+    hasher.update(customer_key.0.bytes());
+    BASE64.encode(hasher.finish())
 }
 
 fn parse_encryption_context(header_value: &str) -> Result<String, Rejection> {
@@ -222,16 +222,16 @@ mod tests {
             .map_err(|error| format!("{}: {}", error.code(), error.message()))
     }
 
-    fn assert_rejected(headers: &[(&str, &str)], expected_code: &str, expected_message: &str) {
+    fn assert_rejected(headers: &[(&str, &str)], expected_code: &str, expected_message_part: &str) {
         let error = parse(headers).unwrap_err();
         assert!(
-            error.starts_with(expected_code) && error.contains(expected_message),
+            error.starts_with(expected_code) && error.contains(expected_message_part),
             "{headers:?}: {error}"
         );
     }
 
     #[test]
-    fn each_mode_is_parsed_from_its_headers() {
+    fn each_method_is_parsed_from_its_headers() {
         assert!(matches!(parse(&[]), Ok(None)));
         assert!(matches!(
             parse(&[(SSE_METHOD_HEADER, ALGORITHM_AES256)]),
@@ -261,10 +261,10 @@ mod tests {
             (SSE_C_HEADERS.key, ZERO_KEY_BASE64),
             (SSE_C_HEADERS.md5, ZERO_KEY_MD5),
         ]);
-        let Ok(Some(EncryptionRequest::SseC(key))) = sse_c_result else {
+        let Ok(Some(EncryptionRequest::SseC(customer_key))) = sse_c_result else {
             panic!("{sse_c_result:?}")
         };
-        assert_eq!(key_md5_base64(&key), ZERO_KEY_MD5);
+        assert_eq!(key_md5_base64(&customer_key), ZERO_KEY_MD5);
     }
 
     #[test]

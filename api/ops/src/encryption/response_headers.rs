@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn response_headers_match_s3_for_each_mode() {
+    fn response_headers_match_s3_for_each_method() {
         let make_encryption = |kind| Encryption {
             kind,
             data_key: vec![1],

@@ -23,16 +23,16 @@ impl LifecycleRulesCache {
         bucket_id: BucketId,
         settings: &Arc<BucketSettings>,
     ) -> Option<Arc<LifecycleConfig>> {
-        let rules_text = settings.documents.get(DOCUMENT_NAME)?;
+        let rules_json = settings.documents.get(DOCUMENT_NAME)?;
         let mut entries = self.0.lock();
         if let Some((cached_settings, rules)) = entries.get_mut(&bucket_id)
             && (Arc::ptr_eq(cached_settings, settings)
-                || cached_settings.documents.get(DOCUMENT_NAME) == Some(rules_text))
+                || cached_settings.documents.get(DOCUMENT_NAME) == Some(rules_json))
         {
             *cached_settings = Arc::clone(settings);
             return Some(Arc::clone(rules));
         }
-        let Some(rules) = LifecycleConfig::from_json(rules_text).map(Arc::new) else {
+        let Some(rules) = LifecycleConfig::from_json(rules_json).map(Arc::new) else {
             tracing::error!(
                 bucket = %bucket_id,
                 "failed to parse the bucket's lifecycle rules; no objects in the bucket will expire"
@@ -59,12 +59,12 @@ mod tests {
                 id: id.into(),
                 ..Rule::default()
             }];
-            let text = LifecycleConfig {
+            let rules_json = LifecycleConfig {
                 rules,
                 transition_minimum: None,
             }
             .to_json();
-            let documents = BTreeMap::from([(DOCUMENT_NAME.to_owned(), text)]);
+            let documents = BTreeMap::from([(DOCUMENT_NAME.to_owned(), rules_json)]);
             Arc::new(BucketSettings {
                 documents,
                 ..BucketSettings::default()

@@ -389,7 +389,7 @@ mod tests {
             marker: Some(true),
             ..Expiration::default()
         });
-        let marker_lifecycle = lifecycle_with(&[
+        let delete_marker_lifecycle = lifecycle_with(&[
             expiration_rule("a", "", 2),
             Rule {
                 expiration,
@@ -401,15 +401,15 @@ mod tests {
                 .lone_delete_marker_expiry(&test_object("k", 0, &[]), DEFAULT_DAY_LENGTH)
                 .map(|expiry| expiry.expires_at_ms)
         };
-        assert_eq!(expiry_ms(&marker_lifecycle), Some(NOON_MS));
+        assert_eq!(expiry_ms(&delete_marker_lifecycle), Some(NOON_MS));
         assert_eq!(
             expiry_ms(&lifecycle_with(&[expiration_rule("a", "", 2)])),
             Some(13 * DAY_MS)
         );
         assert_eq!(expiry_ms(&lifecycle_with(&[])), None);
         let marker_rule_only = LifecycleConfig {
-            rules: marker_lifecycle.rules[1..].to_vec(),
-            ..marker_lifecycle
+            rules: delete_marker_lifecycle.rules[1..].to_vec(),
+            ..delete_marker_lifecycle
         };
         assert_eq!(
             marker_rule_only.current_version_expiry(&test_object("k", 0, &[]), DEFAULT_DAY_LENGTH),

@@ -113,8 +113,8 @@ impl LifecycleConfig {
     }
 
     /// Parses the output of `to_json`.
-    pub fn from_json(text: &str) -> Option<Self> {
-        serde_json::from_str(text).ok()
+    pub fn from_json(json: &str) -> Option<Self> {
+        serde_json::from_str(json).ok()
     }
 
     /// Whether any enabled rule filters on tags.

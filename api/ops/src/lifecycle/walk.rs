@@ -174,21 +174,21 @@ mod tests {
             noncurrent,
             ..Rule::default()
         };
-        let current_age_rule = make_rule(
+        let current_expiration_rule = make_rule(
             Some(Expiration {
                 days: Some(1),
                 ..Expiration::default()
             }),
             None,
         );
-        let marker_rule = make_rule(
+        let delete_marker_rule = make_rule(
             Some(Expiration {
                 marker: Some(true),
                 ..Expiration::default()
             }),
             None,
         );
-        let noncurrent_age_rule = make_rule(
+        let noncurrent_expiration_rule = make_rule(
             None,
             Some(NoncurrentExpiration {
                 days: 1,
@@ -203,22 +203,47 @@ mod tests {
             }),
         );
         for (rule, now_ms, versions_text, expected_labels) in [
-            (&current_age_rule, 20, "a1 b5 c15", "object:a1 object:b5"),
-            (&current_age_rule, 19, "a1 b5 c15", ""),
-            (&current_age_rule, 30, "a20 a5 b5", "object:a20 object:b5"),
-            (&current_age_rule, 20, "a5- a1 b5-", "marker:b5"),
-            (&current_age_rule, 20, "a5- b5- c15-", "marker:a5 marker:b5"),
-            (&marker_rule, 5, "a5- a1 b5- c5 d5-", "marker:b5 marker:d5"),
             (
-                &noncurrent_age_rule,
+                &current_expiration_rule,
+                20,
+                "a1 b5 c15",
+                "object:a1 object:b5",
+            ),
+            (&current_expiration_rule, 19, "a1 b5 c15", ""),
+            (
+                &current_expiration_rule,
+                30,
+                "a20 a5 b5",
+                "object:a20 object:b5",
+            ),
+            (&current_expiration_rule, 20, "a5- a1 b5-", "marker:b5"),
+            (
+                &current_expiration_rule,
+                20,
+                "a5- b5- c15-",
+                "marker:a5 marker:b5",
+            ),
+            (
+                &delete_marker_rule,
+                5,
+                "a5- a1 b5- c5 d5-",
+                "marker:b5 marker:d5",
+            ),
+            (
+                &noncurrent_expiration_rule,
                 30,
                 "a15 a5 a1",
                 "version:a5 version:a1",
             ),
-            (&noncurrent_age_rule, 20, "a15 a5 a1", "version:a1"),
-            (&noncurrent_age_rule, 30, "a15- a5! a1 b1", "version:a1"),
+            (&noncurrent_expiration_rule, 20, "a15 a5 a1", "version:a1"),
             (
-                &noncurrent_age_rule,
+                &noncurrent_expiration_rule,
+                30,
+                "a15- a5! a1 b1",
+                "version:a1",
+            ),
+            (
+                &noncurrent_expiration_rule,
                 30,
                 "a15 a5- a1",
                 "version:a5 version:a1",

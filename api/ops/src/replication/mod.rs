@@ -99,9 +99,9 @@ impl ReplicationConfig {
         xml: String,
         previous_config: Option<&Self>,
     ) -> Self {
-        let has_same_selection = |previous: &&Self| {
-            let previous_filters = enabled_rules(&previous.rules).map(|rule| &rule.filter);
-            previous.destination == destination
+        let has_same_selection = |previous_config: &&Self| {
+            let previous_filters = enabled_rules(&previous_config.rules).map(|rule| &rule.filter);
+            previous_config.destination == destination
                 && previous_filters.eq(enabled_rules(&rules).map(|rule| &rule.filter))
         };
         let (scan_id, is_resync) = match previous_config.filter(has_same_selection) {
@@ -120,9 +120,9 @@ impl ReplicationConfig {
     /// Returns a bucket's replication configuration, if it has one. The parsed value is cached in
     /// `settings`.
     pub fn from_settings(settings: &BucketSettings) -> Option<Arc<Self>> {
-        let text = settings.documents.get(DOCUMENT_NAME)?;
+        let config_json = settings.documents.get(DOCUMENT_NAME)?;
         // Parsing cannot fail, because only `to_bucket_change` writes this document.
-        let parse_config = || serde_json::from_str::<Self>(text).unwrap_or_default();
+        let parse_config = || serde_json::from_str::<Self>(config_json).unwrap_or_default();
         Some(settings.parsed_cache.get_or_init(parse_config))
     }
 
@@ -235,8 +235,10 @@ pub fn apply_replication_rules(
             ..
         } => {
             if ReplicationStatus::from_headers(&manifest.headers).is_none()
-                && let Some(config) = ReplicationConfig::from_settings(settings)
-                && config.rule_for(key.as_str(), attributes).is_some()
+                && let Some(replication_config) = ReplicationConfig::from_settings(settings)
+                && replication_config
+                    .rule_for(key.as_str(), attributes)
+                    .is_some()
             {
                 ReplicationStatus::Pending.write_to(&mut manifest.headers);
             }
@@ -249,11 +251,11 @@ pub fn apply_replication_rules(
     // version is current. Log indexes of different clusters are not comparable. After a failover,
     // an old replicated version could then hide a newer write.
     new_version.attributes.id.sequence = now_ms();
-    let Some(config) = ReplicationConfig::from_settings(settings) else {
+    let Some(replication_config) = ReplicationConfig::from_settings(settings) else {
         return command;
     };
     new_version.attributes.is_marker = manifest.is_none();
-    if config
+    if replication_config
         .rule_for(key.as_str(), &new_version.attributes)
         .is_none()
     {
@@ -291,10 +293,10 @@ mod tests {
     use tenfour_metadata_client::api::index::{DeleteConditions, NewVersion};
     use tenfour_types::{BucketId, CommandId, LeaseId, ObjectKey};
 
-    fn make_rule(prefix: &str, includes_markers: bool) -> Rule {
+    fn make_rule(prefix: &str, includes_delete_markers: bool) -> Rule {
         let filter = RuleFilter {
             prefix: prefix.to_owned(),
-            includes_markers,
+            includes_markers: includes_delete_markers,
             ..RuleFilter::default()
         };
         Rule {

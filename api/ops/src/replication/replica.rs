@@ -182,7 +182,7 @@ mod tests {
             let header = headers.iter().find(|(header_name, _)| *header_name == name);
             header.map(|(_, value)| value.clone())
         };
-        Ok(ReplicaIdentity::parse(get_header)?.map(|replica| replica.0))
+        Ok(ReplicaIdentity::parse(get_header)?.map(|replica_identity| replica_identity.0))
     }
 
     #[test]

@@ -160,13 +160,13 @@ impl AccessRequest {
     /// attributes and prerequisite are not kept.
     pub fn for_actions(&self, actions: &[&'static str], key: Option<&str>) -> Self {
         let (actions, key) = (actions.to_vec(), key.map(str::to_owned));
-        let resource = self.resource_arn(key.as_deref());
+        let resource_arn = self.build_resource_arn(key.as_deref());
         let main_action = actions.first().copied().unwrap_or_default();
         self.with_details(AccessDetails {
             actions,
             main_action,
             object_key: key,
-            resource,
+            resource: resource_arn,
             ..AccessDetails::default()
         })
     }
@@ -177,7 +177,7 @@ impl AccessRequest {
             actions: self.details.actions.clone(),
             main_action: self.details.main_action,
             object_key: Some(key.to_owned()),
-            resource: self.resource_arn(Some(key)),
+            resource: self.build_resource_arn(Some(key)),
             extra_condition_keys: self.details.extra_condition_keys.clone(),
             ignored_condition_key_prefixes: self.details.ignored_condition_key_prefixes,
             prerequisite: self.details.prerequisite.clone(),
@@ -284,7 +284,7 @@ impl AccessRequest {
         }
     }
 
-    fn resource_arn(&self, key: Option<&str>) -> String {
+    fn build_resource_arn(&self, key: Option<&str>) -> String {
         match key {
             Some(key) => ["arn:aws:s3:::", self.bucket_name.as_str(), "/", key].concat(),
             None => format!("arn:aws:s3:::{}", self.bucket_name),
@@ -334,7 +334,7 @@ impl AccessRequest {
                     session
                         .policies
                         .iter()
-                        .any(|text| may_use_object_tags(text))
+                        .any(|policy_text| may_use_object_tags(policy_text))
                 })
                 || identity_policies_use_tags(config))
     }
@@ -453,7 +453,7 @@ impl AccessRequest {
             .and_then(|settings| ParsedBucketPolicy::for_bucket(&self.bucket_name, settings));
         if parsed_policy
             .as_ref()
-            .is_some_and(|parsed| parsed.policy.is_none() && !is_root)
+            .is_some_and(|parsed_policy| parsed_policy.policy.is_none() && !is_root)
         {
             return self.requester.record_decision(
                 identity,
@@ -534,12 +534,12 @@ impl AccessRequest {
         context.retain(|key| !has_any_prefix(key, self.details.ignored_condition_key_prefixes));
         overwrite_condition_keys(&mut context, &self.details.extra_condition_keys);
         context.retain(|key| condition_keys::applies_to_action(key, self.details.main_action));
-        for (name, value) in self
+        for (tag_name, value) in self
             .object_attributes()
             .iter()
             .flat_map(|attributes| &attributes.tags)
         {
-            context.add(&format!("s3:ExistingObjectTag/{name}"), &**value);
+            context.add(&format!("s3:ExistingObjectTag/{tag_name}"), &**value);
         }
         let context = Arc::new(context);
         *cached_context = Some((identity.clone(), context.clone()));

@@ -208,8 +208,8 @@ impl<'a> PermissionProbe<'a> {
             .identity_resource_prefixes
             .iter()
             .chain(&bucket_policy_prefixes))
-        .filter_map(|resource| {
-            let key_prefix = resource
+        .filter_map(|resource_prefix| {
+            let key_prefix = resource_prefix
                 .strip_prefix(bucket.name.as_str())?
                 .strip_prefix('/')?;
             key_prefix.get(..=key_prefix.rfind('/')?)

@@ -69,7 +69,7 @@ impl AuditTrail {
     pub(super) fn contains_decision(
         &self,
         action: &str,
-        resource: &str,
+        resource_arn: &str,
         decision: &Decision,
     ) -> bool {
         let verdicts = &self.0.lock().verdicts;
@@ -79,7 +79,7 @@ impl AuditTrail {
             && verdicts.iter().any(|recorded_verdict| {
                 recorded_verdict.decision == *decision
                     && recorded_verdict.action == action
-                    && recorded_verdict.resource_arn == resource
+                    && recorded_verdict.resource_arn == resource_arn
             })
     }
 

@@ -169,7 +169,7 @@ impl TracerState {
             };
             self.dropped_span_count
                 .fetch_add(batch.len() as u64, Ordering::Relaxed);
-            if last_warning_at.is_none_or(|time| time.elapsed() >= WARNING_INTERVAL) {
+            if last_warning_at.is_none_or(|warned_at| warned_at.elapsed() >= WARNING_INTERVAL) {
                 *last_warning_at = Some(Instant::now());
                 let endpoint = &self.config.endpoint;
                 tracing::warn!(

@@ -50,7 +50,7 @@ struct ChildSpan {
     started_at: Instant,
     duration: Duration,
     /// Set for shard reads and writes.
-    shard: Option<ShardLocation>,
+    shard_location: Option<ShardLocation>,
     error: Option<String>,
 }
 
@@ -121,7 +121,7 @@ pub async fn with_span<F: Future>(name: &'static str, future: F) -> F::Output {
         name,
         started_at,
         duration: started_at.elapsed(),
-        shard: None,
+        shard_location: None,
         error: None,
     });
     output
@@ -135,12 +135,12 @@ pub fn record_shard_span(
     describe_shard: impl FnOnce() -> (ShardLocation, Option<String>),
 ) {
     let _ = CURRENT.try_with(|trace| {
-        let (shard, error) = describe_shard();
+        let (shard_location, error) = describe_shard();
         trace.add_child_span(ChildSpan {
             name,
             started_at,
             duration: started_at.elapsed(),
-            shard: Some(shard),
+            shard_location: Some(shard_location),
             error,
         });
     });
@@ -186,7 +186,7 @@ mod tests {
             ["first", "second"]
         );
         assert_eq!(
-            child_spans[1].shard.map(|shard| shard.disk_id),
+            child_spans[1].shard_location.map(|shard| shard.disk_id),
             Some(DiskId(70))
         );
     }

@@ -91,10 +91,10 @@ pub(super) fn encode_spans(trace: &Trace, finished_request: &FinishedRequest) ->
             name,
             started_at,
             duration,
-            shard,
+            shard_location,
             error,
         } = child_span;
-        let span_kind = if shard.is_some() {
+        let span_kind = if shard_location.is_some() {
             SPAN_KIND_CLIENT
         } else {
             SPAN_KIND_INTERNAL
@@ -107,13 +107,13 @@ pub(super) fn encode_spans(trace: &Trace, finished_request: &FinishedRequest) ->
             start_offset,
             *duration,
         );
-        if let Some(shard) = shard {
-            let node_attribute = shard
+        if let Some(shard_location) = shard_location {
+            let node_attribute = shard_location
                 .node_id
                 .map(|node_id| int_attribute("tenfour.node", node_id.0.into()));
             let disk_attributes = [
-                int_attribute("tenfour.disk", shard.disk_id.0.into()),
-                int_attribute("tenfour.shard", shard.shard_index.get() as u64),
+                int_attribute("tenfour.disk", shard_location.disk_id.0.into()),
+                int_attribute("tenfour.shard", shard_location.shard_index.get() as u64),
             ];
             child_json["attributes"] = node_attribute.into_iter().chain(disk_attributes).collect();
         }
@@ -149,13 +149,13 @@ mod tests {
     use tenfour_types::{DiskId, NodeId, ShardIndex};
 
     #[test]
-    fn disk_span_is_a_child_of_its_request() {
+    fn shard_span_is_a_child_of_the_root_span() {
         let trace = Trace::new(Some(TraceParent {
             trace_id: 0xab,
             span_id: 0xcd,
             is_sampled: true,
         }));
-        let shard = ShardLocation {
+        let shard_location = ShardLocation {
             node_id: Some(NodeId(7)),
             disk_id: DiskId(70),
             shard_index: ShardIndex::all().last().unwrap(),
@@ -164,7 +164,7 @@ mod tests {
             name: "store shard",
             started_at: Instant::now(),
             duration: Duration::from_millis(200),
-            shard: Some(shard),
+            shard_location: Some(shard_location),
             error: Some("the write was abandoned".to_owned()),
         });
         let finished_request = FinishedRequest {
@@ -179,27 +179,27 @@ mod tests {
         let message: Value =
             serde_json::from_slice(&encode_export_request("gateway-1", &encoded_spans)).unwrap();
         let spans = &message["resourceSpans"][0]["scopeSpans"][0]["spans"];
-        let (request_span, disk_span) = (&spans[0], &spans[1]);
-        assert_eq!(request_span["traceId"], "000000000000000000000000000000ab");
+        let (root_span, shard_span) = (&spans[0], &spans[1]);
+        assert_eq!(root_span["traceId"], "000000000000000000000000000000ab");
         assert_eq!(
-            (&request_span["parentSpanId"], &request_span["kind"]),
+            (&root_span["parentSpanId"], &root_span["kind"]),
             (&json!("00000000000000cd"), &json!(SPAN_KIND_SERVER))
         );
-        assert_eq!(disk_span["parentSpanId"], request_span["spanId"]);
+        assert_eq!(shard_span["parentSpanId"], root_span["spanId"]);
         let timestamp_nanos =
-            |name: &str| disk_span[name].as_str().unwrap().parse::<u64>().unwrap();
+            |name: &str| shard_span[name].as_str().unwrap().parse::<u64>().unwrap();
         assert_eq!(
             timestamp_nanos("endTimeUnixNano") - timestamp_nanos("startTimeUnixNano"),
             200_000_000
         );
-        let attributes = disk_span["attributes"].as_array().unwrap();
+        let attributes = shard_span["attributes"].as_array().unwrap();
         assert!(
             attributes.contains(&int_attribute("tenfour.node", 7))
                 && attributes.contains(&int_attribute("tenfour.disk", 70))
         );
         assert!(
-            request_span.get("status").is_none()
-                && disk_span["status"]["code"] == json!(STATUS_CODE_ERROR)
+            root_span.get("status").is_none()
+                && shard_span["status"]["code"] == json!(STATUS_CODE_ERROR)
         );
     }
 }

@@ -61,12 +61,12 @@ impl SessionContext {
                 .map(requested_bytes)
                 .sum();
             // The casts are safe: the objects fit in the destination, whose length is a `u32`.
-            let prefetched_destination = destination.and_then(|remote| {
-                remote.subrange(destination_offset as u32, prefetched_bytes as u32)
+            let window_destination = destination.and_then(|destination| {
+                destination.subrange(destination_offset as u32, prefetched_bytes as u32)
             });
             let mut writer = ClientMemoryWriter::new(
                 self,
-                prefetched_destination,
+                window_destination,
                 prefetched_bytes,
                 Digester::Crc64(0),
             );

@@ -87,8 +87,9 @@ impl SessionContext {
         let result = self.start_request(&mut item_state, request);
         item_state.audit.item_index = item_index;
         let request_context = item_state.audit.request_context.as_ref();
-        let access = result.map(|()| batch_access.clone().with_request_context(request_context));
-        (item_state, access)
+        let access_result =
+            result.map(|()| batch_access.clone().with_request_context(request_context));
+        (item_state, access_result)
     }
 
     async fn send_results(
@@ -122,8 +123,8 @@ async fn next_follow_up(
         .follow_ups
         .as_mut()
         .ok_or(SourceError::Truncated)?;
-    let follow_up = timeout_at(deadline, follow_ups.recv()).await;
-    follow_up
+    let recv_result = timeout_at(deadline, follow_ups.recv()).await;
+    recv_result
         .map_err(|_| SourceError::TimedOut)?
         .ok_or(SourceError::Truncated)
 }

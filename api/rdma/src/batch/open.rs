@@ -85,9 +85,9 @@ impl SessionContext {
             expected_owner: None,
             operation: Operation::Head(Read::default()),
         };
-        let (item_state, access) =
+        let (item_state, access_result) =
             self.start_item((batch_access, batch_state), item_index, &request);
-        let read = access.and_then(|access| {
+        let read = access_result.and_then(|access| {
             let (key, version_selector, headers) =
                 (&request.key, VersionSelector::None, Headers::default());
             let access = access_request_for_operation(

@@ -127,10 +127,10 @@ impl SessionContext {
                 content: item.content.clone(),
             },
         };
-        let (mut item_state, access) =
+        let (mut item_state, access_result) =
             self.start_item((batch_access, batch_state), item_index, &request);
         (item_state.item_body, item_state.customer_key) = (body, batch_state.customer_key.clone());
-        let result = match access {
+        let result = match access_result {
             Ok(access) => {
                 let key_and_version = (request.key.as_str(), VersionSelector::None);
                 let headers_and_precondition = (item.headers, item.precondition);

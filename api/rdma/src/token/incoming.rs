@@ -30,7 +30,7 @@ pub struct ExpectedChecksums {
     /// The client's checksum, if it uses an algorithm that is verified but not stored.
     pub transient_checksum: Option<TransientChecksum>,
     /// Additional checksum algorithms to compute and store with the object.
-    pub stored_kinds: Vec<ChecksumKind>,
+    pub stored_checksum_kinds: Vec<ChecksumKind>,
 }
 
 /// The body of an HTTP request whose data arrives over RDMA. The request's RDMA token header says
@@ -164,7 +164,7 @@ impl RdmaBodySource {
     }
 
     fn new(transfer: BodyTransfer, size: u64, expected_checksums: ExpectedChecksums) -> Self {
-        let mut checksum_kinds = expected_checksums.stored_kinds.clone();
+        let mut checksum_kinds = expected_checksums.stored_checksum_kinds.clone();
         checksum_kinds.extend(
             expected_checksums
                 .checksum

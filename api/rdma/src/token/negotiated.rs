@@ -25,7 +25,7 @@ pub struct NegotiatedTransfer {
     pub(super) allocator: ClientAllocator,
     pub(super) client_buffer: RemoteAddress,
     pub(super) write_timeout: Duration,
-    pub(super) permits: SessionPermits,
+    pub(super) session_permits: SessionPermits,
 }
 
 /// Counts a transfer against the per-user limit and the gateway-wide limit, until dropped. Both

@@ -151,10 +151,10 @@ impl RdmaSessions {
         id
     }
 
-    pub(super) fn add_transfer(&self, transfer: PendingTransfer) -> SessionId {
+    pub(super) fn add_prepared_transfer(&self, prepared_transfer: PendingTransfer) -> SessionId {
         let id = SessionId(rand::random());
         let mut table = self.table.lock();
-        table.prepared_transfers.insert(id, transfer);
+        table.prepared_transfers.insert(id, prepared_transfer);
         self.ensure_sweeper_running(&mut table);
         id
     }
@@ -198,7 +198,7 @@ impl RdmaSessions {
     }
 
     /// Removes and returns a prepared transfer, if it belongs to `owner_access_key`.
-    pub(super) fn take_transfer(
+    pub(super) fn take_prepared_transfer(
         &self,
         owner_access_key: &str,
         id: SessionId,

@@ -48,14 +48,14 @@ impl TokenService {
             self.sessions.acquire_permit()?,
         );
         let allocator = device.new_allocator(&user_connection);
-        let remote_access = if prepare_request.op == TransferDirection::Put {
+        let peer_access = if prepare_request.op == TransferDirection::Put {
             PeerAccess::WriteOnly
         } else {
             PeerAccess::None
         };
         let queue_pair = device
             .domain
-            .create_queue_pair(remote_access, Some(&prepare_request.queue_pair.gid))?;
+            .create_queue_pair(peer_access, Some(&prepare_request.queue_pair.gid))?;
         let (local_address, mut staging_buffer) = (queue_pair.local_address(), None);
         let mut token = queue_pair_token(&local_address);
         if prepare_request.op == TransferDirection::Put {
@@ -82,13 +82,13 @@ impl TokenService {
             allocator,
             client_buffer: RemoteAddress { address: 0, key: 0 },
             write_timeout: self.config.write_timeout.scaled(),
-            permits: SessionPermits {
+            session_permits: SessionPermits {
                 _per_user_permit: user_connection,
                 _gateway_permit: session_permit,
             },
         };
         let expires_at = Instant::now() + self.config.ready_timeout.scaled();
-        let session_id = self.sessions.add_transfer(PendingTransfer {
+        let session_id = self.sessions.add_prepared_transfer(PendingTransfer {
             owner_access_key: owner_access_key.to_owned(),
             transfer: negotiated_transfer,
             expires_at,
@@ -107,11 +107,11 @@ impl TokenService {
         owner_access_key: &str,
         ready_request: &ReadyRequest,
     ) -> Result<NegotiatedTransfer, TransferError> {
-        let pending_transfer = self
+        let prepared_transfer = self
             .sessions
-            .take_transfer(owner_access_key, ready_request.session)
+            .take_prepared_transfer(owner_access_key, ready_request.session)
             .ok_or(TransferError::NoSuchTransfer)?;
-        let mut negotiated_transfer = pending_transfer.transfer;
+        let mut negotiated_transfer = prepared_transfer.transfer;
         if negotiated_transfer.prepare_request.cookie != ready_request.cookie {
             return Err(TransferError::WrongCookie);
         }
@@ -136,7 +136,10 @@ impl TokenService {
 
     /// Cancels a transfer, if it exists and belongs to this user.
     pub fn cancel_transfer(&self, owner_access_key: &str, session_id: SessionId) {
-        drop(self.sessions.take_transfer(owner_access_key, session_id));
+        drop(
+            self.sessions
+                .take_prepared_transfer(owner_access_key, session_id),
+        );
     }
 }
 
@@ -206,12 +209,12 @@ impl NegotiatedTransfer {
     pub fn finish(self) {
         let Self {
             queue_pair,
-            permits,
+            session_permits,
             ..
         } = self;
         tokio::spawn(async move {
             sleep(LINGER_TIME.scaled()).await;
-            drop((queue_pair, permits));
+            drop((queue_pair, session_permits));
         });
     }
 }

@@ -9,7 +9,7 @@ use super::chunk_signer::{ChunkVerifier, WrongSignature};
 use bytes::{Buf as _, Bytes};
 use thiserror::Error;
 
-const CHUNK_LINE_BYTES_MAX: usize = 256;
+const CHUNK_HEADER_BYTES_MAX: usize = 256;
 /// Maximum total size of the trailers.
 const TRAILER_BYTES_MAX: usize = 8 << 10;
 
@@ -82,7 +82,7 @@ impl AwsChunkedDecoder {
         loop {
             match &mut self.state {
                 DecoderState::ChunkHeader(line) => {
-                    if !take_line(frame, line)? {
+                    if !take_header_line(frame, line)? {
                         return Ok(DecodeStep::NeedInput);
                     }
                     let line = std::mem::take(line);
@@ -158,8 +158,8 @@ impl AwsChunkedDecoder {
     }
 
     fn start_chunk(&mut self, header_line: &[u8]) -> Result<(), FramingError> {
-        let size_error = FramingError::Malformed("a chunk's size is not hexadecimal");
-        let text = std::str::from_utf8(header_line).map_err(|_| size_error.clone())?;
+        let invalid_size_error = FramingError::Malformed("a chunk's size is not hexadecimal");
+        let text = std::str::from_utf8(header_line).map_err(|_| invalid_size_error.clone())?;
         let (size_text, extension) = text
             .split_once(';')
             .map_or((text, None), |(size, rest)| (size, Some(rest)));
@@ -169,7 +169,7 @@ impl AwsChunkedDecoder {
         let size = u64::from_str_radix(size_text, 16)
             .ok()
             .filter(|_| is_hex)
-            .ok_or(size_error)?;
+            .ok_or(invalid_size_error)?;
         if let Some(verifier) = &mut self.verifier {
             let signature =
                 extension.and_then(|extension| extension.strip_prefix("chunk-signature="));
@@ -225,10 +225,10 @@ impl AwsChunkedDecoder {
 
 /// Moves bytes from `frame` to `line`, up to the next CRLF, and drops the CRLF. Returns whether the
 /// line is complete.
-fn take_line(frame: &mut Bytes, line: &mut Vec<u8>) -> Result<bool, FramingError> {
+fn take_header_line(frame: &mut Bytes, line: &mut Vec<u8>) -> Result<bool, FramingError> {
     let newline_index = frame.iter().position(|&byte| byte == b'\n');
     let fragment = frame.split_to(newline_index.map_or(frame.len(), |index| index + 1));
-    if line.len() + fragment.len() > CHUNK_LINE_BYTES_MAX {
+    if line.len() + fragment.len() > CHUNK_HEADER_BYTES_MAX {
         return Err(FramingError::Malformed("a chunk header is too long"));
     }
     line.extend_from_slice(&fragment);
@@ -427,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn oversized_chunks_and_lines_are_rejected_without_buffering() {
+    fn invalid_headers_fail_and_huge_chunks_stream() {
         let oversized_header = b"FFFFFFFFFFFFFFFFF\r\n";
         assert!(decode(AwsChunkedDecoder::new(None, false), oversized_header, &[]).is_err());
         assert!(

@@ -31,7 +31,7 @@ pub struct ExpectedDigests {
     pub trailer_checksum_kind: Option<ChecksumKind>,
     /// The algorithm in `x-amz-sdk-checksum-algorithm`. A checksum of this kind is computed and
     /// stored even if the client supplies no value for it.
-    pub sdk_algorithm: Option<ChecksumKind>,
+    pub sdk_checksum_kind: Option<ChecksumKind>,
     /// A checksum in a header or trailer that is verified, but not stored with the object.
     pub transient_checksum: Option<TransientChecksum>,
 }
@@ -122,7 +122,7 @@ impl ExpectedDigests {
             None => {}
         }
         if let Some(ChecksumAlgorithm::Stored(kind)) = sdk_algorithm {
-            expected_digests.sdk_algorithm = Some(kind);
+            expected_digests.sdk_checksum_kind = Some(kind);
         }
         Ok(expected_digests)
     }
@@ -151,7 +151,7 @@ impl ExpectedDigests {
             .as_ref()
             .map(|checksum| checksum.kind)
             .or(self.trailer_checksum_kind)
-            .or(self.sdk_algorithm)
+            .or(self.sdk_checksum_kind)
     }
 
     /// Whether a checksum is expected in a trailer.
@@ -354,11 +354,11 @@ mod tests {
     use super::*;
 
     fn parse_headers(headers: &[(&'static str, &str)]) -> Result<ExpectedDigests, String> {
-        let mut map = HeaderMap::new();
+        let mut header_map = HeaderMap::new();
         for (name, value) in headers {
-            map.append(*name, value.parse().unwrap());
+            header_map.append(*name, value.parse().unwrap());
         }
-        ExpectedDigests::from_headers(&map).map_err(|error| error.code().to_owned())
+        ExpectedDigests::from_headers(&header_map).map_err(|error| error.code().to_owned())
     }
 
     #[test]

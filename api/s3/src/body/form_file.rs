@@ -18,7 +18,7 @@ pub struct FormFileScanner {
     /// The last bytes received. They are not returned yet, because they may be the start of the
     /// delimiter.
     withheld_bytes: Vec<u8>,
-    emitted_len: u64,
+    returned_len: u64,
     has_found_end: bool,
 }
 
@@ -28,7 +28,7 @@ impl FormFileScanner {
         Self {
             delimiter: [b"\r\n", boundary].concat(),
             withheld_bytes: Vec::new(),
-            emitted_len: 0,
+            returned_len: 0,
             has_found_end: false,
         }
     }
@@ -60,19 +60,19 @@ impl FormFileScanner {
                 );
             }
         }
-        self.emitted_len += bytes.len() as u64;
+        self.returned_len += bytes.len() as u64;
         bytes.into()
     }
 
     /// Returns the file size, once the end of the file has been found.
     pub fn file_size(&self) -> Option<u64> {
-        self.has_found_end.then_some(self.emitted_len)
+        self.has_found_end.then_some(self.returned_len)
     }
 
     /// Returns an upper bound on the file size, given that `unread_len` bytes of the body have
     /// not arrived yet.
     pub fn max_file_size(&self, unread_len: u64) -> u64 {
-        let received_len = self.emitted_len + self.withheld_bytes.len() as u64;
+        let received_len = self.returned_len + self.withheld_bytes.len() as u64;
         self.file_size().unwrap_or(
             (received_len + unread_len)
                 .saturating_sub((self.delimiter.len() + DELIMITER_SUFFIX_BYTES) as u64),

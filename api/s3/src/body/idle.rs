@@ -29,8 +29,8 @@ impl IdleConnections {
     }
 
     /// Removes a connection that is no longer idle.
-    pub fn remove(&mut self, key: IdleKey) {
-        self.eviction_signals.remove(&key);
+    pub fn remove(&mut self, idle_key: IdleKey) {
+        self.eviction_signals.remove(&idle_key);
     }
 
     /// Removes the connection that has been idle longest, and returns its eviction signal. Returns
@@ -66,19 +66,19 @@ impl StalledUploaders {
     pub async fn wait_for_eviction(&self) {
         sleep(self.grace_period).await;
         let eviction_signal = Arc::<Notify>::default();
-        let key = self
+        let idle_key = self
             .idle_connections
             .lock()
             .insert(Instant::now(), eviction_signal.clone());
         let _guard = StalledUploaderGuard {
             stalled_uploaders: self,
-            key,
+            idle_key,
         };
         eviction_signal.notified().await;
     }
 
     /// Removes the client that has been stalled longest, and returns its eviction signal.
-    pub fn pop_longest_idle(&self) -> Option<Arc<Notify>> {
+    pub fn pop_longest_stalled(&self) -> Option<Arc<Notify>> {
         self.idle_connections.lock().pop_longest_idle()
     }
 }
@@ -86,7 +86,7 @@ impl StalledUploaders {
 /// Removes a client from `StalledUploaders` when dropped.
 struct StalledUploaderGuard<'a> {
     stalled_uploaders: &'a StalledUploaders,
-    key: IdleKey,
+    idle_key: IdleKey,
 }
 
 impl Drop for StalledUploaderGuard<'_> {
@@ -94,6 +94,6 @@ impl Drop for StalledUploaderGuard<'_> {
         self.stalled_uploaders
             .idle_connections
             .lock()
-            .remove(self.key);
+            .remove(self.idle_key);
     }
 }

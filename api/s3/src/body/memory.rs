@@ -24,10 +24,10 @@ pub struct MemoryBudget {
 }
 
 impl MemoryBudget {
-    pub fn new(bytes: u64) -> Self {
+    pub fn new(capacity_bytes: u64) -> Self {
         Self {
             semaphore: Arc::new(Semaphore::new(
-                usize::try_from(bytes / BYTES_PER_PERMIT).unwrap_or(0),
+                usize::try_from(capacity_bytes / BYTES_PER_PERMIT).unwrap_or(0),
             )),
             acquire_timeout: ACQUIRE_TIMEOUT.scaled(),
             shortage_signal: ShortageSignal::default(),

@@ -89,14 +89,14 @@ impl RawBody {
     }
 
     /// Opens the body as an [`ObjectSource`]. The source computes the client's checksum, and one
-    /// for each algorithm in `stored_kinds`. Returns `None` if the body was already taken, or if
+    /// for each algorithm in `stored_checksum_kinds`. Returns `None` if the body was already taken, or if
     /// its chunks are signed but `seed_signature` is missing.
     pub fn open(
         &self,
         expected_digests: ExpectedDigests,
         secret_key: &str,
         amz_date: &str,
-        stored_kinds: &[ChecksumKind],
+        extra_checksum_kinds: &[ChecksumKind],
     ) -> Option<BodySource<Incoming>> {
         let decoder = match &self.payload_info.framing {
             Framing::Plain => None,
@@ -119,7 +119,7 @@ impl RawBody {
             sha256,
             decoder,
             expected_digests,
-            stored_kinds,
+            extra_checksum_kinds,
         );
         source.progress = self.progress.clone();
         Some(source)
@@ -146,7 +146,7 @@ impl BodySource<Incoming> {
         file: FormFile,
         size_range: &RangeInclusive<u64>,
         expected_digests: ExpectedDigests,
-        stored_kinds: &[ChecksumKind],
+        extra_checksum_kinds: &[ChecksumKind],
     ) -> Self {
         let FormFile {
             initial_data,
@@ -158,7 +158,14 @@ impl BodySource<Incoming> {
             .max_file_size(body.size_hint().lower())
             .min(*size_range.end());
         let is_eof = body.is_end_stream();
-        let source = Self::new(body, max_size, None, None, expected_digests, stored_kinds);
+        let source = Self::new(
+            body,
+            max_size,
+            None,
+            None,
+            expected_digests,
+            extra_checksum_kinds,
+        );
         Self {
             unread_frame_data: initial_data,
             form_file_scanner: Some(scanner),
@@ -184,7 +191,7 @@ pub struct BodySource<B> {
     progress: BodyProgress,
     slow_client_guard: SlowClientGuard,
     expected_digests: ExpectedDigests,
-    hashers: Option<MultiChecksumHasher>,
+    checksum_hasher: Option<MultiChecksumHasher>,
     transient_verifier: Option<TransientVerifier>,
     sha256_hasher_and_expected: Option<(DigestContext, [u8; 32])>,
 }
@@ -200,9 +207,9 @@ where
         sha256: Option<[u8; 32]>,
         decoder: Option<AwsChunkedDecoder>,
         expected_digests: ExpectedDigests,
-        stored_kinds: &[ChecksumKind],
+        extra_checksum_kinds: &[ChecksumKind],
     ) -> Self {
-        let mut checksum_kinds: Vec<ChecksumKind> = stored_kinds.to_vec();
+        let mut checksum_kinds: Vec<ChecksumKind> = extra_checksum_kinds.to_vec();
         checksum_kinds.extend(expected_digests.kind());
         checksum_kinds.sort_unstable();
         checksum_kinds.dedup();
@@ -222,7 +229,7 @@ where
                 .clone()
                 .map(TransientVerifier::new),
             expected_digests,
-            hashers: Some(MultiChecksumHasher::new(checksum_kinds)),
+            checksum_hasher: Some(MultiChecksumHasher::new(checksum_kinds)),
             sha256_hasher_and_expected: sha256
                 .map(|expected_sha256| (DigestContext::new(&SHA256), expected_sha256)),
         }
@@ -282,12 +289,16 @@ where
         }
     }
 
-    fn verify_hashes(&mut self, digests: ComputedDigests) -> Result<BodySummary, SourceError> {
-        let hashers = self.hashers.take().ok_or_else(|| {
+    fn verify_hashes(
+        &mut self,
+        computed_digests: ComputedDigests,
+    ) -> Result<BodySummary, SourceError> {
+        let checksum_hasher = self.checksum_hasher.take().ok_or_else(|| {
             SourceError::Malformed("internal error: the request body was finalized twice".into())
         })?;
-        let checksums = hashers.finish(&digests);
-        if self.expected_digests.md5.is_some() && self.expected_digests.md5 != digests.md5 {
+        let computed_checksums = checksum_hasher.finish(&computed_digests);
+        if self.expected_digests.md5.is_some() && self.expected_digests.md5 != computed_digests.md5
+        {
             return Err(SourceError::Md5Mismatch);
         }
         if let Some((sha256_hasher, expected_sha256)) = self.sha256_hasher_and_expected.take()
@@ -296,7 +307,7 @@ where
             return Err(SourceError::SignatureMismatch);
         }
         if let Some(declared_checksum) = &self.expected_digests.checksum {
-            verify_checksum(declared_checksum, &checksums)?;
+            verify_checksum(declared_checksum, &computed_checksums)?;
         }
         let trailers = self
             .decoder
@@ -304,14 +315,17 @@ where
             .map(AwsChunkedDecoder::trailers)
             .unwrap_or_default();
         if let Some(kind) = self.expected_digests.trailer_checksum_kind {
-            verify_checksum(&parse_trailer_checksum(kind, trailers)?, &checksums)?;
+            verify_checksum(
+                &parse_trailer_checksum(kind, trailers)?,
+                &computed_checksums,
+            )?;
         }
         if let Some(verifier) = self.transient_verifier.take() {
             verifier.finish(|kind| parse_transient_trailer_checksum(kind, trailers))?;
         }
         Ok(BodySummary {
-            etag: digests.etag,
-            checksums,
+            etag: computed_digests.etag,
+            checksums: computed_checksums,
         })
     }
 }
@@ -381,8 +395,8 @@ where
                 .consume_data(output)
                 .map_err(framing_to_source_error)?;
         }
-        if let Some(hashers) = &mut self.hashers {
-            hashers.update(output);
+        if let Some(checksum_hasher) = &mut self.checksum_hasher {
+            checksum_hasher.update(output);
         }
         if let Some(verifier) = &mut self.transient_verifier {
             verifier.update(output);
@@ -399,12 +413,15 @@ where
     }
 
     fn wants_crc64(&self) -> bool {
-        self.hashers
+        self.checksum_hasher
             .as_ref()
             .is_some_and(MultiChecksumHasher::needs_crc64)
     }
 
-    async fn finish(&mut self, digests: ComputedDigests) -> Result<BodySummary, SourceError> {
+    async fn finish(
+        &mut self,
+        computed_digests: ComputedDigests,
+    ) -> Result<BodySummary, SourceError> {
         if self.bytes_read != self.size {
             return Err(SourceError::Truncated);
         }
@@ -419,7 +436,7 @@ where
         if self.size < self.min_form_file_size {
             return Err(SourceError::Truncated);
         }
-        self.verify_hashes(digests)
+        self.verify_hashes(computed_digests)
     }
 }
 

@@ -87,12 +87,12 @@ impl CorsHandler {
             method.unwrap_or_default(),
             parse_requested_header_names(&parts.headers)?,
         );
-        let bucket_and_path = host::bucket_and_path(
+        let bucket_and_encoded_key = host::bucket_and_encoded_key(
             &parts.headers,
             &parts.uri,
             self.virtual_host_domain.as_deref(),
         );
-        let Some((bucket, _)) = bucket_and_path else {
+        let Some((bucket, _)) = bucket_and_encoded_key else {
             return Err(cors_not_enabled_error());
         };
         let build_preflight_response = |rules: Option<Arc<CorsRules>>| {
@@ -147,7 +147,7 @@ impl CorsHandler {
         if self.backend.config().settings.is_empty() && !parts.headers.contains_key(ORIGIN) {
             return None;
         }
-        let (bucket, _) = host::bucket_and_path(
+        let (bucket, _) = host::bucket_and_encoded_key(
             &parts.headers,
             &parts.uri,
             self.virtual_host_domain.as_deref(),

@@ -18,7 +18,7 @@ pub const CORS_DOCUMENT_NAME: &str = "cors";
 
 const RULES_MAX: usize = 100;
 const RULE_ID_CHARS_MAX: usize = 255;
-const WILDCARD: &str = "*";
+const ANY_ORIGIN: &str = "*";
 
 #[derive(Debug, Default)]
 pub struct CorsRules(Vec<ParsedRule>);
@@ -81,7 +81,7 @@ impl CorsRules {
                 && requested_header_names.iter().all(is_header_allowed);
             is_match.then_some(RuleMatch {
                 rule,
-                is_wildcard_origin: origin_pattern == WILDCARD,
+                is_wildcard_origin: origin_pattern == ANY_ORIGIN,
             })
         })
     }
@@ -128,7 +128,7 @@ impl RuleMatch<'_> {
         if self.is_wildcard_origin {
             headers.insert(
                 ACCESS_CONTROL_ALLOW_ORIGIN,
-                HeaderValue::from_static(WILDCARD),
+                HeaderValue::from_static(ANY_ORIGIN),
             );
         } else {
             headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());

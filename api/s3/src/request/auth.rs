@@ -123,9 +123,10 @@ impl S3Access for AccessCheck {
                 .and_then(|query| query.get(name))
                 .map(str::to_owned)
         };
-        let version_id = get_parameter("versionId");
+        let version_id_text = get_parameter("versionId");
         let key = context.s3_path().get_object_key();
-        let access_request = match actions::for_operation(operation_name, version_id.is_some()) {
+        let access_request = match actions::for_operation(operation_name, version_id_text.is_some())
+        {
             Some(actions) if *actions == [actions::PUT_OBJECT] => {
                 let access_request = access_request.for_actions(
                     &[actions, &actions::for_put_headers(get_header)].concat(),
@@ -146,14 +147,16 @@ impl S3Access for AccessCheck {
         let access_request = match replica_identity {
             None => access_request,
             Some(_) => access_request.with_required_action(
-                ReplicaIdentity::required_action(operation_name, version_id.is_some(), |name| {
-                    get_header(name).is_some()
-                })
+                ReplicaIdentity::required_action(
+                    operation_name,
+                    version_id_text.is_some(),
+                    |name| get_header(name).is_some(),
+                )
                 .map_err(to_s3_error)?,
             ),
         };
         let key = key.and_then(|key| ObjectKey::new(key).ok());
-        let version_id = version_id.and_then(|version| version.parse().ok());
+        let version_id = version_id_text.and_then(|version| version.parse().ok());
         let access_request = self
             .authorize_with_refresh(
                 access_request,

@@ -215,9 +215,9 @@ impl<'a> DispositionParameters<'a> {
                 }
             };
             parameters.push((name.trim(), value));
-            let (text_before_separator, next_parameters) =
+            let (text_after_value, next_parameters) =
                 remainder.split_once(';').unwrap_or((remainder, ""));
-            if !text_before_separator.trim().is_empty() {
+            if !text_after_value.trim().is_empty() {
                 return None;
             }
             rest = next_parameters;

@@ -105,7 +105,7 @@ fn parse_and_check_credential<'a>(
         terminator @ "aws4_request",
         service @ "s3",
         region,
-        credential_day,
+        credential_date,
         access_key,
     ] = credential_parts[..]
     else {
@@ -128,7 +128,7 @@ fn parse_and_check_credential<'a>(
         )
     })?;
     // The signing key is derived from the date in the credential, so that date must be recent too.
-    let signing_key_date = dates::parse(&format!("{credential_day}T120000Z"));
+    let signing_key_date = dates::parse(&format!("{credential_date}T120000Z"));
     let is_recent = |timestamp: OffsetDateTime, extra_tolerance| {
         (OffsetDateTime::now_utc() - timestamp).abs() <= SIGNATURE_AGE_MAX + extra_tolerance
     };
@@ -142,7 +142,7 @@ fn parse_and_check_credential<'a>(
             message,
         ));
     }
-    Ok((access_key, [credential_day, region, service, terminator]))
+    Ok((access_key, [credential_date, region, service, terminator]))
 }
 
 async fn fetch_secret_key(

@@ -75,7 +75,7 @@ pub struct AdmittedRequest {
     /// How the request is signed.
     pub signature: SignatureKind,
     /// Set if the body is the data of an object or a part.
-    pub payload: Option<PayloadInfo>,
+    pub payload_info: Option<PayloadInfo>,
 }
 
 /// Validates a request, and updates `parts` in two ways:
@@ -137,17 +137,17 @@ pub fn admit_request(
             None if signature == SignatureKind::Form => Err(missing_length_error()),
             _ => Ok(AdmittedRequest {
                 signature,
-                payload: None,
+                payload_info: None,
             }),
         };
     }
-    let payload = parse_payload_info(&parts.headers, &signature, body_len)?;
-    if payload.size > PUT_BYTES_MAX {
+    let payload_info = parse_payload_info(&parts.headers, &signature, body_len)?;
+    if payload_info.size > PUT_BYTES_MAX {
         return Err(too_large_error(PUT_BYTES_MAX));
     }
     Ok(AdmittedRequest {
         signature,
-        payload: Some(payload),
+        payload_info: Some(payload_info),
     })
 }
 
@@ -368,9 +368,9 @@ mod tests {
             chunked_headers[1],
             ("x-amz-decoded-content-length", "5"),
         ];
-        let payload = admit_put(&chunked_headers).unwrap().payload.unwrap();
+        let payload_info = admit_put(&chunked_headers).unwrap().payload_info.unwrap();
         assert_eq!(
-            (payload.size, payload.framing),
+            (payload_info.size, payload_info.framing),
             (5, Framing::UnsignedChunks)
         );
         assert_eq!(
@@ -485,7 +485,7 @@ mod tests {
                 &request_rules(SigV2::Off),
             )
             .unwrap()
-            .payload
+            .payload_info
             .is_some()
         };
         assert!(is_object_payload("PUT", "/bucket/key", &[]));

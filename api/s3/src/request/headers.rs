@@ -12,7 +12,7 @@ use tenfour_ops::headers::{USER_METADATA_PREFIX, is_stored, validate};
 use tenfour_types::Headers;
 
 /// Returns the headers to store with an object.
-pub fn stored_headers(headers: &HeaderMap) -> Result<Headers, Rejection> {
+pub fn extract_stored_headers(headers: &HeaderMap) -> Result<Headers, Rejection> {
     let mut headers_to_store = Headers::default();
     for name in headers.keys().filter(|name| is_stored(name.as_str())) {
         let Some(value) = stored_value(headers, name)? else {
@@ -115,7 +115,7 @@ mod tests {
 
     #[test]
     fn only_standard_headers_and_metadata_are_stored() {
-        let object_headers = stored_headers(&header_map(&[
+        let object_headers = extract_stored_headers(&header_map(&[
             ("content-type", "text/plain"),
             ("content-encoding", "aws-chunked, gzip"),
             ("content-length", "5"),
@@ -132,7 +132,7 @@ mod tests {
         assert_eq!(stored_value_of("x-amz-meta-empty").as_deref(), Some(""));
         assert_eq!(object_headers.0.len(), 5);
         assert_eq!(
-            super::stored_headers(&header_map(&[("content-encoding", "aws-chunked")]))
+            super::extract_stored_headers(&header_map(&[("content-encoding", "aws-chunked")]))
                 .unwrap()
                 .0
                 .len(),
@@ -142,7 +142,7 @@ mod tests {
 
     #[test]
     fn metadata_is_decoded_and_other_headers_are_verbatim() {
-        let object_headers = stored_headers(&header_map(&[
+        let object_headers = extract_stored_headers(&header_map(&[
             ("x-amz-meta-a", "ä"),
             ("x-amz-meta-b", "=?UTF-8?B?w6Q=?="),
             ("x-amz-meta-b", "=?UTF-8?Q?=C3=B6?="),
@@ -192,7 +192,7 @@ mod tests {
             ("cache-control", "a"),
             ("cache-control", "b"),
         ]);
-        let object_headers = stored_headers(&headers).unwrap();
+        let object_headers = extract_stored_headers(&headers).unwrap();
         for name in [
             "x-amz-tagging",
             "x-amz-object-lock-legal-hold",
@@ -215,17 +215,17 @@ mod tests {
     #[test]
     fn too_much_metadata_is_rejected() {
         let longest_value = "x".repeat(2047);
-        assert!(stored_headers(&header_map(&[("x-amz-meta-a", &longest_value)])).is_ok());
+        assert!(extract_stored_headers(&header_map(&[("x-amz-meta-a", &longest_value)])).is_ok());
         let oversized_value = "x".repeat(2049);
         assert_eq!(
-            stored_headers(&header_map(&[("x-amz-meta-a", &oversized_value)]))
+            extract_stored_headers(&header_map(&[("x-amz-meta-a", &oversized_value)]))
                 .unwrap_err()
                 .code(),
             "MetadataTooLarge"
         );
         let oversized_value = "x".repeat(HEADERS_BYTES_MAX + 1);
         assert_eq!(
-            stored_headers(&header_map(&[("cache-control", &oversized_value)]))
+            extract_stored_headers(&header_map(&[("cache-control", &oversized_value)]))
                 .unwrap_err()
                 .code(),
             "MetadataTooLarge"

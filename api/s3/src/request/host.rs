@@ -107,7 +107,7 @@ pub fn addresses_object(parts: &Parts, rules: &RequestRules) -> bool {
 
 /// Returns the request's bucket and its object key, which is still percent-encoded. The bucket
 /// comes from the host or from the path.
-pub fn bucket_and_path<'a>(
+pub fn bucket_and_encoded_key<'a>(
     headers: &HeaderMap,
     uri: &'a Uri,
     domain: Option<&str>,

@@ -207,10 +207,10 @@ pub fn classify_and_check_signature(
 fn check_sigv2(
     parts: &Parts,
     query: &Query,
-    is_enabled: bool,
+    is_sigv2_enabled: bool,
     required_setting: &str,
 ) -> Result<(), Rejection> {
-    if !is_enabled {
+    if !is_sigv2_enabled {
         let message = format!(
             "The authorization mechanism you have provided is not supported. Please use \
              AWS4-HMAC-SHA256. To accept SigV2, set `sigv2 = \"{required_setting}\"` in the gateway's \
@@ -266,14 +266,14 @@ fn check_presigned_v4(
         .collect();
     let credential = query.get("X-Amz-Credential").unwrap_or_default();
     let error_code = S3ErrorCode::AuthorizationQueryParametersError;
-    let Some((_, scope)) = split_credential(credential) else {
+    let Some((_, credential_scope)) = split_credential(credential) else {
         return Err(errors::rejection(
             error_code,
             "Error parsing the X-Amz-Credential parameter.",
         ));
     };
     check_credential_scope(
-        scope,
+        credential_scope,
         rules,
         is_region_discovery(parts, query),
         error_code,
@@ -448,9 +448,9 @@ fn credential_field(authorization_header: &str) -> Option<&str> {
 
 fn parse_authorization(authorization_header: &str) -> Option<AuthorizationV4> {
     let get_field = |name: &str| authorization_field(authorization_header, name);
-    let (_, scope) = split_credential(credential_field(authorization_header)?)?;
+    let (_, credential_scope) = split_credential(credential_field(authorization_header)?)?;
     Some(AuthorizationV4 {
-        credential_scope: scope.to_owned(),
+        credential_scope: credential_scope.to_owned(),
         signed_headers: get_field("SignedHeaders")?
             .split(';')
             .map(str::to_ascii_lowercase)

@@ -45,8 +45,8 @@ where
             Err(_) => (Ok(Bytes::from_static(b" ")), Some(copy_future)),
         })
     });
-    let declaration = stream::iter([Ok(Bytes::from_static(XML_DECLARATION))]);
-    let frames = declaration
+    let xml_declaration_stream = stream::iter([Ok(Bytes::from_static(XML_DECLARATION))]);
+    let frames = xml_declaration_stream
         .chain(body_stream)
         .map(|bytes: Result<Bytes, HttpError>| bytes.map(Frame::data));
     let mut response = HttpResponse::new(Body::http_body_unsync(StreamBody::new(frames)));

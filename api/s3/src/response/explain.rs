@@ -54,9 +54,10 @@ impl<'a> RequestErrorContext<'a> {
         // names the destination. Omit the bucket and key from such an error.
         let may_concern_copy_source =
             self.has_copy_source && matches!(code, "NoSuchBucket" | "NoSuchKey" | "NoSuchVersion");
-        let (bucket, key) = host::bucket_and_path(&headers, &self.uri, self.virtual_host_domain)
-            .filter(|_| !may_concern_copy_source)
-            .unzip();
+        let (bucket, key) =
+            host::bucket_and_encoded_key(&headers, &self.uri, self.virtual_host_domain)
+                .filter(|_| !may_concern_copy_source)
+                .unzip();
         let query = Query::parse(self.uri.query()).unwrap_or_default();
         vec![
             ("BucketName", bucket.map(|bucket| bucket.to_string())),
@@ -75,7 +76,7 @@ impl<'a> RequestErrorContext<'a> {
 }
 
 /// Adds the request's details to the XML body of an S3 error response.
-pub fn add_error_details(response: &mut HttpResponse, request_context: &RequestErrorContext<'_>) {
+pub fn add_error_details(response: &mut HttpResponse, error_context: &RequestErrorContext<'_>) {
     if !response.status().is_client_error() && !response.status().is_server_error() {
         return;
     }
@@ -115,7 +116,7 @@ pub fn add_error_details(response: &mut HttpResponse, request_context: &RequestE
         .into_iter()
         .map(|(name, value)| (name, value.map(str::to_owned)));
     let mut xml = body_without_end_tag.to_owned();
-    for (name, value) in extra_fields.chain(request_context.error_fields(code)) {
+    for (name, value) in extra_fields.chain(error_context.error_fields(code)) {
         if let Some(value) = value.as_deref().and_then(echo_if_valid_xml) {
             xml.push_str(&format!("<{name}>{}</{name}>", minimal_escape(value)));
         }

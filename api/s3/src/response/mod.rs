@@ -13,9 +13,9 @@ use hyper::StatusCode;
 use s3s::{Body, HttpResponse};
 
 /// Adjusts a response from s3s to match S3.
-pub fn postprocess(response: &mut HttpResponse, request_context: &RequestErrorContext<'_>) {
+pub fn postprocess(response: &mut HttpResponse, error_context: &RequestErrorContext<'_>) {
     posted::apply_success_action(response);
-    explain::add_error_details(response, request_context);
+    explain::add_error_details(response, error_context);
     xml::postprocess_xml(response);
     xml::remove_second_declaration(response);
     if response.status() == StatusCode::NOT_MODIFIED {

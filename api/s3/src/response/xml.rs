@@ -30,8 +30,8 @@ fn needs_character_reference(character: char) -> bool {
 
 /// Returns a copy of the text to echo in a response. Returns `None` if it has a character that XML
 /// 1.0 excludes, because strict parsers would then reject the whole response.
-pub fn echo_if_valid_xml(name: &str) -> Option<String> {
-    name.chars().all(is_xml_char).then(|| name.to_owned())
+pub fn echo_if_valid_xml(text: &str) -> Option<String> {
+    text.chars().all(is_xml_char).then(|| text.to_owned())
 }
 
 /// Returns whether `xml` has only printable ASCII, tabs and line feeds, as most documents do. Scans

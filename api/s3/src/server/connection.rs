@@ -93,9 +93,14 @@ impl Server {
     pub async fn bind(
         backend: Arc<dyn Backend>,
         config: HttpConfig,
-        routes: &dyn RouteProvider,
+        route_provider: &dyn RouteProvider,
     ) -> Result<Self, ServerStartError> {
-        Self::with_socket(ListenSocket::bind(&config).await?, backend, config, routes)
+        Self::with_socket(
+            ListenSocket::bind(&config).await?,
+            backend,
+            config,
+            route_provider,
+        )
     }
 
     /// Creates a server on a socket that is already listening.
@@ -103,9 +108,9 @@ impl Server {
         socket: ListenSocket,
         backend: Arc<dyn Backend>,
         config: HttpConfig,
-        routes: &dyn RouteProvider,
+        route_provider: &dyn RouteProvider,
     ) -> Result<Self, ServerStartError> {
-        let handler = Arc::new(RequestHandler::new(backend, &config, routes)?);
+        let handler = Arc::new(RequestHandler::new(backend, &config, route_provider)?);
         Ok(Self {
             socket,
             handler,

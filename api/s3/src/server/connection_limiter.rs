@@ -31,7 +31,7 @@ pub struct ConnectionLimiter {
     /// Connections with no request in progress.
     idle_connections: Mutex<IdleConnections>,
     stalled_uploaders: Arc<StalledUploaders>,
-    first_request_grace: Duration,
+    first_request_grace_period: Duration,
 }
 
 /// A permit for one connection, released on drop.
@@ -65,7 +65,7 @@ impl ConnectionLimiter {
             stalled_uploaders: Arc::new(StalledUploaders::new(
                 STALLED_UPLOADER_GRACE_PERIOD.scaled(),
             )),
-            first_request_grace: FIRST_REQUEST_GRACE_PERIOD.scaled(),
+            first_request_grace_period: FIRST_REQUEST_GRACE_PERIOD.scaled(),
         })
     }
 
@@ -75,7 +75,7 @@ impl ConnectionLimiter {
     pub fn without_grace(max_connections: usize) -> Arc<Self> {
         let mut limiter = Self::new(max_connections);
         if let Some(limiter) = Arc::get_mut(&mut limiter) {
-            limiter.first_request_grace = Duration::ZERO;
+            limiter.first_request_grace_period = Duration::ZERO;
             limiter.stalled_uploaders = Arc::new(StalledUploaders::new(Duration::ZERO));
         }
         limiter
@@ -89,7 +89,7 @@ impl ConnectionLimiter {
             }
             let longest_idle = self.idle_connections.lock().pop_longest_idle();
             if let Some(eviction_signal) =
-                longest_idle.or_else(|| self.stalled_uploaders.pop_longest_idle())
+                longest_idle.or_else(|| self.stalled_uploaders.pop_longest_stalled())
             {
                 eviction_signal.notify_one();
             }
@@ -106,7 +106,7 @@ impl ConnectionLimiter {
             idle_key: Mutex::default(),
             _semaphore_permit: semaphore_permit,
         });
-        permit.mark_idle(Instant::now() + self.first_request_grace);
+        permit.mark_idle(Instant::now() + self.first_request_grace_period);
         permit
     }
 }
@@ -208,10 +208,12 @@ mod tests {
 
     fn limiter_with_grace(
         max_connections: usize,
-        first_request_grace: Duration,
+        first_request_grace_period: Duration,
     ) -> Arc<ConnectionLimiter> {
         let mut limiter = ConnectionLimiter::new(max_connections);
-        Arc::get_mut(&mut limiter).unwrap().first_request_grace = first_request_grace;
+        Arc::get_mut(&mut limiter)
+            .unwrap()
+            .first_request_grace_period = first_request_grace_period;
         limiter
     }
 

@@ -83,7 +83,7 @@ pub struct RequestHandler {
     misaddressed_handler: MisaddressedRequestHandler,
     secret_key_provider: SecretKeyProvider,
     admin_api_routes: Box<dyn AdminApiRoutes>,
-    cors: CorsHandler,
+    cors_handler: CorsHandler,
     /// Set if this handler serves the web console's port.
     console: Option<Box<dyn ConsoleRoutes>>,
     logs: RequestLogs,
@@ -94,7 +94,7 @@ pub struct RequestHandler {
     anonymous_body_budget: MemoryBudget,
     unauthenticated_form_clients: Arc<UnauthenticatedPeers>,
     signed_body_budget: MemoryBudget,
-    request_counter: AtomicU64,
+    request_id_counter: AtomicU64,
     backend: Arc<dyn Backend>,
 }
 
@@ -102,7 +102,7 @@ impl RequestHandler {
     pub fn new(
         backend: Arc<dyn Backend>,
         config: &HttpConfig,
-        routes: &dyn RouteProvider,
+        route_provider: &dyn RouteProvider,
     ) -> Result<Self, DomainError> {
         let limits = library::s3s_limits();
         let request_rules = RequestRules {
@@ -119,7 +119,7 @@ impl RequestHandler {
             Operations::new(backend.clone(), &request_rules, rdma_token_service.clone());
         let domain = request_rules.domain.as_ref();
         let key_usage_recorder = KeyUsageRecorder::new(backend.clone(), &config.region);
-        let inner_service =
+        let post_normalization_service =
             service_builder(&key_usage_recorder, &operations, &limits, domain).build();
         let misaddressed_builder = service_builder(&key_usage_recorder, &operations, &limits, None);
         let misaddressed_handler =
@@ -142,7 +142,7 @@ impl RequestHandler {
             service_builder(&key_usage_recorder, &operations, &limits, domain);
         signature_check_builder.set_route(VerifyOnlyRoute);
         let mut s3_builder = service_builder(&key_usage_recorder, &operations, &limits, domain);
-        s3_builder.set_route(NormalizingRoute(inner_service));
+        s3_builder.set_route(NormalizingRoute(post_normalization_service));
         Ok(Self {
             s3_service: s3_builder.build(),
             rdma_control_service: rdma_control_builder.build(),
@@ -150,12 +150,12 @@ impl RequestHandler {
             signature_check_service: signature_check_builder.build(),
             misaddressed_handler,
             secret_key_provider: SecretKeyProvider::new(backend.clone()),
-            admin_api_routes: routes.admin_api_routes(key_usage_recorder, config),
-            cors: CorsHandler::new(backend.clone(), request_rules.domain.as_ref()),
-            console: routes.console_routes(config),
+            admin_api_routes: route_provider.admin_api_routes(key_usage_recorder, config),
+            cors_handler: CorsHandler::new(backend.clone(), request_rules.domain.as_ref()),
+            console: route_provider.console_routes(config),
             logs: RequestLogs {
-                audit: config.audit.clone(),
-                bucket_logs: config.audit.new_access_log_buffer(),
+                audit_log: config.audit.clone(),
+                access_log_buffer: config.audit.new_access_log_buffer(),
             },
             telemetry: Telemetry {
                 request_counters: config.request_counters.clone(),
@@ -169,7 +169,7 @@ impl RequestHandler {
                 config.max_connections / FORM_CONNECTIONS_DIVISOR,
             ),
             signed_body_budget: MemoryBudget::new(SIGNED_BODY_BUDGET_BYTES),
-            request_counter: AtomicU64::new(rand::random()),
+            request_id_counter: AtomicU64::new(rand::random()),
             backend,
         })
     }
@@ -186,15 +186,15 @@ impl RequestHandler {
         interval: Duration,
         shutdown_signal: impl Future<Output = ()>,
     ) {
-        let (backend, bucket_logs, region) = (
+        let (backend, access_log_buffer, region) = (
             &*self.backend,
-            &self.logs.bucket_logs,
+            &self.logs.access_log_buffer,
             &self.request_rules.region,
         );
         let stop_signal = Notify::new();
         let mut log_delivery = pin!(run_delivery_loop(
             backend,
-            bucket_logs,
+            access_log_buffer,
             region,
             interval,
             &stop_signal
@@ -205,7 +205,7 @@ impl RequestHandler {
         }
         // The loop finishes any delivery in progress, and then flushes the remaining entries.
         let flush_result = timeout(FINAL_LOG_FLUSH_TIMEOUT.scaled(), log_delivery).await;
-        if flush_result.is_err() || !bucket_logs.is_empty() {
+        if flush_result.is_err() || !access_log_buffer.is_empty() {
             warn!(
                 "failed to store all bucket access logs at shutdown; the most recent requests are missing \
                  from the logs"
@@ -222,7 +222,7 @@ impl RequestHandler {
     ) -> Result<(HttpResponse, Option<RequestTracker>), HttpError> {
         if is_health_check(&request, &self.request_rules) {
             let readiness = match request.uri().path() {
-                READY_PATH if !self.logs.audit.accepts_requests() => {
+                READY_PATH if !self.logs.audit_log.accepts_requests() => {
                     Err(NotReady::AuditLogUnavailable)
                 }
                 READY_PATH => self.backend.check_ready().await,
@@ -275,13 +275,13 @@ impl RequestHandler {
             RequestErrorContext::new(&parts, &request_id, self.request_rules.domain.as_deref());
         let is_bucket_read = matches!(method, Method::GET | Method::HEAD)
             && !host::addresses_object(&parts, &self.request_rules)
-            && host::bucket_and_path(
+            && host::bucket_and_encoded_key(
                 &parts.headers,
                 &parts.uri,
                 self.request_rules.domain.as_deref(),
             )
             .is_some();
-        let cors_request = self.cors.capture_request(&parts);
+        let cors_request = self.cors_handler.capture_request(&parts);
         // hyper sends no "100 Continue" for an empty body. If botocore expects one, it mistakes the
         // final response for it. botocore would then misread the next response on the connection,
         // so the connection is closed below.
@@ -289,7 +289,7 @@ impl RequestHandler {
         if body.is_end_stream() {
             progress.mark_drained();
         }
-        let is_audit_log_unavailable = !self.logs.audit.accepts_requests();
+        let is_audit_log_unavailable = !self.logs.audit_log.accepts_requests();
         // Futures for rare cases are boxed, here and in the functions called below, so that they do
         // not enlarge every request's future.
         let mut response = if is_audit_log_unavailable {
@@ -327,7 +327,7 @@ impl RequestHandler {
         }
         let headers = response.headers_mut();
         if let Some(cors_request) = &cors_request {
-            self.cors.add_headers(cors_request, headers);
+            self.cors_handler.add_headers(cors_request, headers);
         }
         if let Ok(request_id_value) = HeaderValue::from_str(&request_id) {
             headers.insert(HOST_ID_HEADER, request_id_value.clone());
@@ -382,7 +382,7 @@ impl RequestHandler {
                 .or_else(rejection_response);
         }
         if parts.method == Method::OPTIONS {
-            return Box::pin(self.cors.handle_preflight(&parts))
+            return Box::pin(self.cors_handler.handle_preflight(&parts))
                 .await
                 .or_else(rejection_response);
         }
@@ -503,7 +503,10 @@ impl RequestHandler {
         service: &S3Service,
         progress: &BodyProgress,
     ) -> Result<HttpResponse, HttpError> {
-        let AdmittedRequest { signature, payload } = admitted_request;
+        let AdmittedRequest {
+            signature,
+            payload_info: payload,
+        } = admitted_request;
         if signature == SignatureKind::Form {
             return match Box::pin(self.receive_form(parts, body, progress)).await {
                 Ok(request) => service.call(request).await,
@@ -513,7 +516,7 @@ impl RequestHandler {
         let has_xml_body =
             payload.is_none() && !body.is_end_stream() && document::has_xml_body(&parts);
         normalize::mark_for_normalization(&mut parts, has_xml_body);
-        if let Some(payload) = payload {
+        if let Some(payload_info) = payload {
             let seed_signature = match signature {
                 SignatureKind::HeaderV4(AuthorizationV4 {
                     credential_scope,
@@ -527,7 +530,7 @@ impl RequestHandler {
             };
             parts.extensions.insert(RawBody::new(
                 body,
-                payload,
+                payload_info,
                 seed_signature,
                 progress.clone(),
             ));
@@ -571,7 +574,7 @@ impl RequestHandler {
         // Multiplying by an odd constant is a permutation, so ids stay unique but consecutive ones
         // look unrelated.
         let scrambled_counter = self
-            .request_counter
+            .request_id_counter
             .fetch_add(1, Ordering::Relaxed)
             .wrapping_mul(0x9E37_79B9_7F4A_7C15);
         format!("{scrambled_counter:016X}")

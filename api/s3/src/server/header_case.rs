@@ -49,11 +49,11 @@ const CAPITALIZED_HEADERS: [&str; 24] = [
 pub async fn header_case_extensions() -> &'static Extensions {
     static EXTENSIONS: OnceCell<Extensions> = OnceCell::const_new();
     EXTENSIONS
-        .get_or_init(|| Box::pin(build_header_case_map()))
+        .get_or_init(|| Box::pin(build_header_case_extensions()))
         .await
 }
 
-async fn build_header_case_map() -> Extensions {
+async fn build_header_case_extensions() -> Extensions {
     let header_lines: String = CAPITALIZED_HEADERS
         .iter()
         .map(|name| format!("{name}: 0\r\n"))

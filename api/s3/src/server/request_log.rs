@@ -72,14 +72,14 @@ fn openssl_cipher_name(suite_name: &str) -> String {
 #[derive(Clone)]
 pub struct RequestLogs {
     /// Receives all requests.
-    pub audit: AuditLog,
+    pub audit_log: AuditLog,
     /// Receives requests to buckets that have access logging enabled.
-    pub bucket_logs: AccessLogBuffer,
+    pub access_log_buffer: AccessLogBuffer,
 }
 
 /// The log record of a request in progress. Written when dropped.
 pub struct RequestLogRecord {
-    audit: AuditLog,
+    audit_log: AuditLog,
     access_log_writer: Option<BucketLogWriter>,
     start_time_ms: u64,
     started_at: Instant,
@@ -137,15 +137,16 @@ impl RequestLogs {
         body_progress: &BodyProgress,
         (config, domain): (&Config, Option<&str>),
     ) -> Option<Box<RequestLogRecord>> {
-        let bucket_and_path = || host::bucket_and_path(&parts.headers, &parts.uri, domain);
+        let find_bucket_and_key =
+            || host::bucket_and_encoded_key(&parts.headers, &parts.uri, domain);
         let bucket_and_key = if config.settings.is_empty() {
             None
         } else {
-            bucket_and_path()
+            find_bucket_and_key()
         };
         let access_log_writer = bucket_and_key
-            .and_then(|(bucket, _)| self.bucket_logs.writer_for_bucket(&bucket, config));
-        if access_log_writer.is_none() && !self.audit.is_enabled() {
+            .and_then(|(bucket, _)| self.access_log_buffer.writer_for_bucket(&bucket, config));
+        if access_log_writer.is_none() && !self.audit_log.is_enabled() {
             return None;
         }
         let (headers, path) = (&parts.headers, parts.uri.path());
@@ -154,7 +155,7 @@ impl RequestLogs {
             method: parts.method.clone(),
             uri: parts.uri.clone(),
             http_version: parts.version,
-            has_bucket_in_host: bucket_and_path()
+            has_bucket_in_host: find_bucket_and_key()
                 .is_some_and(|(_, key)| key.len() + 1 == path.len()),
             is_copy: headers.contains_key("x-amz-copy-source"),
             content_length,
@@ -166,7 +167,7 @@ impl RequestLogs {
             user_agent: headers.get(USER_AGENT).cloned(),
         };
         Some(Box::new(RequestLogRecord {
-            audit: self.audit.clone(),
+            audit_log: self.audit_log.clone(),
             access_log_writer,
             start_time_ms: now_ms(),
             started_at: Instant::now(),
@@ -264,7 +265,7 @@ impl RequestLogRecord {
             is_rejected_because_log_unavailable: response
                 .is_some_and(|response| response.is_audit_log_unavailable),
         };
-        self.audit
+        self.audit_log
             .write_entries(&record, &self.request_context.audit_trail().entries());
     }
 
@@ -335,7 +336,7 @@ impl RequestLogRecord {
 
 impl Drop for RequestLogRecord {
     fn drop(&mut self) {
-        if self.audit.is_enabled() {
+        if self.audit_log.is_enabled() {
             self.write_audit_record();
         }
         if let Some(access_log_writer) = &self.access_log_writer {

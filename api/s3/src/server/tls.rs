@@ -60,8 +60,8 @@ pub enum TlsError {
 /// The contents of the certificate and key files.
 #[derive(PartialEq)]
 struct PemContents {
-    certificate: Vec<u8>,
-    key: Vec<u8>,
+    certificate_pem: Vec<u8>,
+    key_pem: Vec<u8>,
 }
 
 /// A TLS acceptor with a reloadable certificate.
@@ -146,7 +146,7 @@ pub async fn handshake_if_tls(
     tls_acceptor: Option<Arc<ReloadingTlsAcceptor>>,
 ) -> io::Result<Stream> {
     Ok(match tls_acceptor {
-        Some(tls) => Stream::Right(Box::new(tls.accept(stream).await?)),
+        Some(tls_acceptor) => Stream::Right(Box::new(tls_acceptor.accept(stream).await?)),
         None => Stream::Left(stream),
     })
 }
@@ -178,8 +178,8 @@ impl TlsFiles {
             })
         };
         Ok(PemContents {
-            certificate: read_file(&self.certificate)?,
-            key: read_file(&self.key)?,
+            certificate_pem: read_file(&self.certificate)?,
+            key_pem: read_file(&self.key)?,
         })
     }
 }
@@ -190,13 +190,13 @@ impl PemContents {
             path: path.to_owned(),
             block_kind,
         };
-        let certificate_chain: Vec<_> = CertificateDer::pem_slice_iter(&self.certificate)
+        let certificate_chain: Vec<_> = CertificateDer::pem_slice_iter(&self.certificate_pem)
             .collect::<Result<_, _>>()
             .map_err(|_| missing_block_error(&files.certificate, "certificate"))?;
         if certificate_chain.is_empty() {
             return Err(missing_block_error(&files.certificate, "certificate"));
         }
-        let key = PrivateKeyDer::from_pem_slice(&self.key)
+        let key = PrivateKeyDer::from_pem_slice(&self.key_pem)
             .map_err(|_| missing_block_error(&files.key, "private key"))?;
         let mut config = ServerConfig::builder_with_provider(crypto_provider())
             .with_safe_default_protocol_versions()
@@ -296,7 +296,7 @@ pub mod tests {
         tls: &ReloadingTlsAcceptor,
         trusted_certificate: &CertificateDer<'static>,
     ) -> bool {
-        let client = async |stream: TcpStream| {
+        let run_client = async |stream: TcpStream| {
             let server_name = stream.peer_addr().unwrap().ip().into();
             let mut stream = connector_trusting(trusted_certificate)
                 .connect(server_name, stream)
@@ -306,7 +306,7 @@ pub mod tests {
             stream.read_to_string(&mut response).await.ok()?;
             Some(response == "served")
         };
-        serve_one_client(tls, client).await.1.unwrap_or(false)
+        serve_one_client(tls, run_client).await.1.unwrap_or(false)
     }
 
     #[tokio::test]
@@ -382,7 +382,7 @@ pub mod tests {
     async fn plain_http_client_gets_an_error_response() {
         let dir = tempfile::tempdir().unwrap();
         let tls = ReloadingTlsAcceptor::open(write_certificate(dir.path()).0).unwrap();
-        let client = async |mut stream: TcpStream| {
+        let run_client = async |mut stream: TcpStream| {
             stream
                 .write_all(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n")
                 .await
@@ -391,7 +391,7 @@ pub mod tests {
             stream.read_to_string(&mut response).await.unwrap();
             response
         };
-        let (accept_result, response) = serve_one_client(&tls, client).await;
+        let (accept_result, response) = serve_one_client(&tls, run_client).await;
         accept_result.unwrap_err();
         let (head, body) = response.split_once("\r\n\r\n").unwrap();
         assert!(

@@ -70,7 +70,7 @@ impl Telemetry {
     ) -> RequestTracker {
         let find_bucket_counters = || {
             let (bucket_name, _) =
-                host::bucket_and_path(&parts.headers, &parts.uri, rules.domain.as_deref())?;
+                host::bucket_and_encoded_key(&parts.headers, &parts.uri, rules.domain.as_deref())?;
             let bucket_exists = |bucket_name: &str| {
                 BucketName::new(bucket_name)
                     .is_ok_and(|bucket_name| config.buckets.contains_key(&bucket_name))

@@ -1,6 +1,6 @@
 //! Handlers for getting and setting bucket and object ACLs.
 
-use super::operations::{Operations, access_request, owner_dto};
+use super::operations::{Operations, extract_access_request, owner_dto};
 use super::translate;
 use crate::errors::{self, Rejection, custom_rejection, to_s3_error};
 use crate::request::headers::requested_acl;
@@ -28,9 +28,9 @@ impl Operations {
         &self,
         request: S3Request<GetBucketAclInput>,
     ) -> S3Result<S3Response<GetBucketAclOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
         let config = self.backend.refresh_config().await.map_err(to_s3_error)?;
-        let bucket = access.check(&config).map_err(to_s3_error)?;
+        let bucket = access_request.check(&config).map_err(to_s3_error)?;
         let acl = bucket_acl(&bucket, &config.bucket_settings(bucket.id));
         let (owner, grants) = self.acl_to_dto(&acl);
         Ok(S3Response::new(GetBucketAclOutput {
@@ -43,11 +43,11 @@ impl Operations {
         &self,
         request: S3Request<PutBucketAclInput>,
     ) -> S3Result<S3Response<PutBucketAclOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
         let (acl_request, requested_owner_id) =
             parse_acl_and_owner(&request.headers, request.input.access_control_policy)
                 .map_err(to_s3_error)?;
-        let acl = acls::resolve_bucket_acl(&*self.backend, &access, &acl_request)
+        let acl = acls::resolve_bucket_acl(&*self.backend, &access_request, &acl_request)
             .await
             .map_err(to_s3_error)?;
         check_owner_unchanged(requested_owner_id.as_deref(), &acl).map_err(to_s3_error)?;
@@ -55,7 +55,7 @@ impl Operations {
             name: ACL_DOCUMENT.to_owned(),
             text: acl.encode_grants(),
         };
-        buckets::change_settings(&*self.backend, &access, settings_change)
+        buckets::change_settings(&*self.backend, &access_request, settings_change)
             .await
             .map_err(to_s3_error)?;
         Ok(S3Response::new(PutBucketAclOutput::default()))
@@ -65,14 +65,20 @@ impl Operations {
         &self,
         request: S3Request<GetObjectAclInput>,
     ) -> S3Result<S3Response<GetObjectAclOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
         let key = translate::parse_key(&request.input.key).map_err(to_s3_error)?;
         let version_id = translate::parse_version_id(request.input.version_id.as_deref())
             .map_err(to_s3_error)?;
-        let object = open(&*self.backend, &access, &key, version_id, ReadRange::Head)
-            .await
-            .map_err(to_s3_error)?;
-        let bucket = access
+        let object = open(
+            &*self.backend,
+            &access_request,
+            &key,
+            version_id,
+            ReadRange::Head,
+        )
+        .await
+        .map_err(to_s3_error)?;
+        let bucket = access_request
             .authorize_with_refresh(&*self.backend)
             .await
             .map_err(to_s3_error)?;
@@ -89,25 +95,41 @@ impl Operations {
         &self,
         request: S3Request<PutObjectAclInput>,
     ) -> S3Result<S3Response<PutObjectAclOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
         let key = translate::parse_key(&request.input.key).map_err(to_s3_error)?;
         let version_id = translate::parse_version_id(request.input.version_id.as_deref())
             .map_err(to_s3_error)?;
         let (acl_request, requested_owner_id) =
             parse_acl_and_owner(&request.headers, request.input.access_control_policy)
                 .map_err(to_s3_error)?;
-        let object = open(&*self.backend, &access, &key, version_id, ReadRange::Head)
-            .await
-            .map_err(to_s3_error)?;
-        let acl =
-            acls::resolve_object_acl(&*self.backend, &access, &acl_request, &object.attributes)
-                .await
-                .map_err(to_s3_error)?;
+        let object = open(
+            &*self.backend,
+            &access_request,
+            &key,
+            version_id,
+            ReadRange::Head,
+        )
+        .await
+        .map_err(to_s3_error)?;
+        let acl = acls::resolve_object_acl(
+            &*self.backend,
+            &access_request,
+            &acl_request,
+            &object.attributes,
+        )
+        .await
+        .map_err(to_s3_error)?;
         check_owner_unchanged(requested_owner_id.as_deref(), &acl).map_err(to_s3_error)?;
         let attribute_change = AttributeChange::Grants(acl.encode_grants());
-        amend::change_attributes(&*self.backend, &access, &key, version_id, attribute_change)
-            .await
-            .map_err(to_s3_error)?;
+        amend::change_attributes(
+            &*self.backend,
+            &access_request,
+            &key,
+            version_id,
+            attribute_change,
+        )
+        .await
+        .map_err(to_s3_error)?;
         Ok(S3Response::new(PutObjectAclOutput::default()))
     }
 

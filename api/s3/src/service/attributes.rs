@@ -1,6 +1,6 @@
 //! Handler for `GetObjectAttributes`.
 
-use super::operations::{Operations, access_request, header};
+use super::operations::{Operations, extract_access_request, header};
 use super::translate::{self, ChecksumFields, etag_to_dto, timestamp_to_dto};
 use crate::errors::{self, to_s3_error};
 use crate::response::xml::UnquotedETag;
@@ -38,7 +38,7 @@ impl Operations {
         &self,
         request: S3Request<GetObjectAttributesInput>,
     ) -> S3Result<S3Response<GetObjectAttributesOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
         let requested_names = parse_requested_attributes(&request)?;
         let is_requested = |name: &str| requested_names.contains(&name);
         let input = &request.input;
@@ -52,10 +52,10 @@ impl Operations {
             limit: translate::parse_list_limit(input.max_parts, "max-parts")
                 .map_err(to_s3_error)?,
         };
-        let customer_key = self.customer_key_for_read(&request)?;
+        let customer_key = self.parse_object_customer_key(&request)?;
         let mut object = open(
             &*self.backend,
-            &access,
+            &access_request,
             &key,
             requested_version_id,
             ReadRange::Head,
@@ -72,7 +72,7 @@ impl Operations {
         };
         unlock_for_read(
             &*self.backend,
-            &access,
+            &access_request,
             &mut object,
             customer_key.as_ref(),
             read_scope,
@@ -90,7 +90,7 @@ impl Operations {
         {
             Some(total_part_count) => Some(
                 self.list_object_parts(
-                    &access,
+                    &access_request,
                     &key,
                     (&manifest, attributes.id),
                     total_part_count,
@@ -145,15 +145,15 @@ impl Operations {
         let page = page_future.await.map_err(to_s3_error)?;
         let last_part_number = page.parts.last().map_or(marker, |part| part.number);
         let parts = page.parts.iter().map(|part| {
-            let checksums = ChecksumFields::new(&part.checksums);
+            let checksum_fields = ChecksumFields::new(&part.checksums);
             ObjectPart {
                 part_number: i32::try_from(part.number).ok(),
                 size: i64::try_from(part.size).ok(),
-                checksum_crc32: checksums.crc32,
-                checksum_crc32c: checksums.crc32c,
-                checksum_crc64nvme: checksums.crc64nvme,
-                checksum_sha1: checksums.sha1,
-                checksum_sha256: checksums.sha256,
+                checksum_crc32: checksum_fields.crc32,
+                checksum_crc32c: checksum_fields.crc32c,
+                checksum_crc64nvme: checksum_fields.crc64nvme,
+                checksum_sha1: checksum_fields.sha1,
+                checksum_sha256: checksum_fields.sha256,
             }
         });
         Ok(GetObjectAttributesParts {
@@ -199,13 +199,13 @@ fn parse_requested_attributes(
 }
 
 fn checksum_to_dto(manifest: &Manifest) -> Option<Checksum> {
-    let checksums = ChecksumFields::new(&manifest.checksums);
-    checksums.checksum_type.is_some().then_some(Checksum {
-        checksum_crc32: checksums.crc32,
-        checksum_crc32c: checksums.crc32c,
-        checksum_crc64nvme: checksums.crc64nvme,
-        checksum_sha1: checksums.sha1,
-        checksum_sha256: checksums.sha256,
-        checksum_type: checksums.checksum_type,
+    let checksum_fields = ChecksumFields::new(&manifest.checksums);
+    checksum_fields.checksum_type.is_some().then_some(Checksum {
+        checksum_crc32: checksum_fields.crc32,
+        checksum_crc32c: checksum_fields.crc32c,
+        checksum_crc64nvme: checksum_fields.crc64nvme,
+        checksum_sha1: checksum_fields.sha1,
+        checksum_sha256: checksum_fields.sha256,
+        checksum_type: checksum_fields.checksum_type,
     })
 }

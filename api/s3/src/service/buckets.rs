@@ -1,7 +1,7 @@
 //! Handlers for listing, creating, looking up and deleting buckets.
 
 use super::encryption::to_header_map;
-use super::operations::{Operations, access_request, header, owner_dto, requester};
+use super::operations::{Operations, extract_access_request, extract_requester, header, owner_dto};
 use super::ownership::parse_ownership_header;
 use super::settings::parse_document;
 use super::tagging::{TAGGING_SETTING, parse_tags, serialize_bucket_tags};
@@ -38,10 +38,10 @@ fn initial_settings(request: &S3Request<CreateBucketInput>) -> Result<BucketSett
         settings.object_lock = Some(ObjectLock::default());
     }
     if let Some(BucketTags(tagging_xml)) = request.extensions.get() {
-        let tags = serialize_bucket_tags(parse_requested_tags(tagging_xml)?)?;
+        let tags_document = serialize_bucket_tags(parse_requested_tags(tagging_xml)?)?;
         settings
             .documents
-            .extend(tags.map(|tags| (TAGGING_SETTING.to_owned(), tags)));
+            .extend(tags_document.map(|tags| (TAGGING_SETTING.to_owned(), tags)));
     }
     Ok(settings)
 }
@@ -85,7 +85,7 @@ impl Operations {
         &self,
         request: S3Request<ListBucketsInput>,
     ) -> S3Result<S3Response<ListBucketsOutput>> {
-        let (user, all_buckets) = buckets::list(&*self.backend, &requester(&request)?)
+        let (user, all_buckets) = buckets::list(&*self.backend, &extract_requester(&request)?)
             .await
             .map_err(to_s3_error)?;
         let input = request.input;
@@ -158,7 +158,7 @@ impl Operations {
         let location = Some(format!("/{bucket_name}"));
         let mut settings = initial_settings(&request).map_err(to_s3_error)?;
         let is_object_lock_off = settings.object_lock.is_none();
-        let bucket_creator = requester(&request)?
+        let bucket_creator = extract_requester(&request)?
             .with_condition_keys(create_bucket_condition_keys(&request).map_err(to_s3_error)?);
         let acl_request = requested_acl(&request.headers).map_err(to_s3_error)?;
         let ownership = parse_ownership_header(header(&request, "x-amz-object-ownership"))
@@ -212,7 +212,7 @@ impl Operations {
 
     /// Fails if the bucket is being deleted.
     async fn check_not_being_deleted(&self, access_request: &AccessRequest) -> S3Result<()> {
-        match buckets::find(&*self.backend, access_request)
+        match buckets::authorized_bucket(&*self.backend, access_request)
             .await
             .map_err(to_s3_error)?
             .state
@@ -222,12 +222,12 @@ impl Operations {
         }
     }
 
-    fn check_location_constraint(&self, constraint: &str) -> S3Result<()> {
-        if constraint == &*self.region {
+    fn check_location_constraint(&self, location_constraint: &str) -> S3Result<()> {
+        if location_constraint == &*self.region {
             return Ok(());
         }
         let message = format!(
-            "The {constraint} location constraint is incompatible for the region this request was \
+            "The {location_constraint} location constraint is incompatible for the region this request was \
              sent to. The gateway's region is {}.",
             self.region
         );
@@ -241,8 +241,8 @@ impl Operations {
         &self,
         request: S3Request<HeadBucketInput>,
     ) -> S3Result<S3Response<HeadBucketOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
-        buckets::find(&*self.backend, &access)
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
+        buckets::authorized_bucket(&*self.backend, &access_request)
             .await
             .map_err(to_s3_error)?;
         let output = HeadBucketOutput {
@@ -259,8 +259,8 @@ impl Operations {
         &self,
         request: S3Request<DeleteBucketInput>,
     ) -> S3Result<S3Response<DeleteBucketOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
-        buckets::delete_bucket(&*self.backend, &access)
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
+        buckets::delete_bucket(&*self.backend, &access_request)
             .await
             .map_err(to_s3_error)?;
         Ok(S3Response::new(DeleteBucketOutput::default()))
@@ -270,8 +270,8 @@ impl Operations {
         &self,
         request: S3Request<GetBucketLocationInput>,
     ) -> S3Result<S3Response<GetBucketLocationOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
-        buckets::find(&*self.backend, &access)
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
+        buckets::authorized_bucket(&*self.backend, &access_request)
             .await
             .map_err(to_s3_error)?;
         let location_constraint = (&*self.region != DEFAULT_REGION)

@@ -1,6 +1,6 @@
 //! Handlers for a bucket's CORS configuration.
 
-use super::operations::{Operations, access_request};
+use super::operations::{Operations, extract_access_request};
 use super::settings::{parse_document, serialize_document};
 use crate::cors::{self, CORS_DOCUMENT_NAME};
 use crate::errors::{custom_rejection, to_s3_error};
@@ -18,8 +18,11 @@ impl Operations {
         &self,
         request: S3Request<GetBucketCorsInput>,
     ) -> S3Result<S3Response<GetBucketCorsOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
-        let Some(cors_xml) = self.get_setting(&access, CORS_DOCUMENT_NAME).await? else {
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
+        let Some(cors_xml) = self
+            .get_setting(&access_request, CORS_DOCUMENT_NAME)
+            .await?
+        else {
             let message = "The CORS configuration does not exist";
             return Err(to_s3_error(custom_rejection(
                 "NoSuchCORSConfiguration",
@@ -37,7 +40,7 @@ impl Operations {
         &self,
         request: S3Request<PutBucketCorsInput>,
     ) -> S3Result<S3Response<PutBucketCorsOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
         let configuration = &request.input.cors_configuration;
         cors::validate_cors_config(configuration).map_err(to_s3_error)?;
         let cors_xml = serialize_document(configuration).map_err(to_s3_error)?;
@@ -49,7 +52,7 @@ impl Operations {
                 message,
             )));
         }
-        self.set_setting(&access, CORS_DOCUMENT_NAME, cors_xml)
+        self.set_setting(&access_request, CORS_DOCUMENT_NAME, cors_xml)
             .await?;
         self.refresh_config_best_effort().await;
         Ok(S3Response::new(PutBucketCorsOutput::default()))
@@ -59,8 +62,11 @@ impl Operations {
         &self,
         request: S3Request<DeleteBucketCorsInput>,
     ) -> S3Result<S3Response<DeleteBucketCorsOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
-        if self.remove_setting(&access, CORS_DOCUMENT_NAME).await? {
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
+        if self
+            .remove_setting(&access_request, CORS_DOCUMENT_NAME)
+            .await?
+        {
             self.refresh_config_best_effort().await;
         }
         Ok(S3Response::new(DeleteBucketCorsOutput {}))

@@ -1,6 +1,6 @@
 //! Server-side encryption: request headers, and handlers for a bucket's default encryption.
 
-use super::operations::{Operations, access_request};
+use super::operations::{Operations, extract_access_request};
 use super::settings::malformed_xml;
 use crate::errors::{self, Rejection, custom_rejection, to_s3_error};
 use crate::request::headers::joined_header_values;
@@ -46,7 +46,7 @@ impl Operations {
     }
 
     /// Parses the encryption that the headers request for a new object.
-    pub(super) fn requested_encryption(
+    pub(super) fn parse_requested_encryption(
         &self,
         extensions: &Extensions,
         headers: &HeaderMap,
@@ -55,11 +55,11 @@ impl Operations {
             |name| joined_header_values(headers, name),
             self.may_accept_customer_keys(extensions),
         );
-        let mut encryption = parse_result.map_err(to_s3_error)?;
+        let mut encryption_request = parse_result.map_err(to_s3_error)?;
         if let Some(EncryptionRequest::SseKms {
             is_bucket_key_enabled,
             ..
-        }) = &mut encryption
+        }) = &mut encryption_request
             && !headers.contains_key(BUCKET_KEY_HEADER)
             && let Some(access_request) = extensions.get::<AccessRequest>()
         {
@@ -67,7 +67,7 @@ impl Operations {
                 DefaultEncryptionRule::for_bucket(&self.backend.config(), access_request.bucket())
                     .is_some_and(|rule| rule.bucket_key);
         }
-        Ok(encryption)
+        Ok(encryption_request)
     }
 
     /// Parses the SSE-C key that a client sends for an existing object. `header_names` selects
@@ -91,7 +91,7 @@ impl Operations {
 
     /// Parses the SSE-C key of a read or a part upload. Such a request cannot choose an encryption
     /// method, so it is rejected if it has `x-amz-server-side-encryption`.
-    pub(super) fn customer_key_for_read<T>(
+    pub(super) fn parse_object_customer_key<T>(
         &self,
         request: &S3Request<T>,
     ) -> S3Result<Option<CustomerKey>> {
@@ -110,8 +110,8 @@ impl Operations {
         &self,
         request: S3Request<GetBucketEncryptionInput>,
     ) -> S3Result<S3Response<GetBucketEncryptionOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
-        let settings = buckets::authorized_settings(&*self.backend, &access)
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
+        let settings = buckets::authorized_settings(&*self.backend, &access_request)
             .await
             .map_err(to_s3_error)?;
         let Some(rule) = DefaultEncryptionRule::from_settings(&settings)
@@ -153,18 +153,18 @@ impl Operations {
         &self,
         request: S3Request<PutBucketEncryptionInput>,
     ) -> S3Result<S3Response<PutBucketEncryptionOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
         let mut rule =
             parse_rule(request.input.server_side_encryption_configuration).map_err(to_s3_error)?;
-        let blocks_customer_keys = request
+        let is_sse_c_blocked = request
             .extensions
             .get()
-            .map(parse_blocks_customer_keys)
+            .map(parse_sse_c_blocked)
             .transpose()
             .map_err(to_s3_error)?;
         if self.backend.feature_level() >= BLOCKED_ENCRYPTION_TYPES_LEVEL {
-            rule.blocks_customer_keys = blocks_customer_keys;
-        } else if blocks_customer_keys == Some(true) {
+            rule.blocks_customer_keys = is_sse_c_blocked;
+        } else if is_sse_c_blocked == Some(true) {
             let message = format!(
                 "Blocking SSE-C requires cluster feature level {BLOCKED_ENCRYPTION_TYPES_LEVEL}: finish upgrading the cluster \
                  first."
@@ -177,7 +177,7 @@ impl Operations {
         validate_default_rule(&*self.backend, &rule)
             .await
             .map_err(to_s3_error)?;
-        self.set_setting(&access, DOCUMENT_NAME, rule.to_json())
+        self.set_setting(&access_request, DOCUMENT_NAME, rule.to_json())
             .await?;
         Ok(S3Response::new(PutBucketEncryptionOutput::default()))
     }
@@ -186,8 +186,8 @@ impl Operations {
         &self,
         request: S3Request<DeleteBucketEncryptionInput>,
     ) -> S3Result<S3Response<DeleteBucketEncryptionOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
-        self.remove_setting(&access, DOCUMENT_NAME).await?;
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
+        self.remove_setting(&access_request, DOCUMENT_NAME).await?;
         Ok(S3Response::new(DeleteBucketEncryptionOutput::default()))
     }
 }
@@ -206,7 +206,7 @@ pub(super) fn to_header_map(header_pairs: Vec<ResponseHeader>) -> HeaderMap {
         .collect()
 }
 
-fn parse_blocks_customer_keys(
+fn parse_sse_c_blocked(
     BlockedEncryptionTypes(xml): &BlockedEncryptionTypes,
 ) -> Result<bool, Rejection> {
     let elements = xml.trim().split_terminator("</EncryptionType>");
@@ -254,10 +254,10 @@ fn parse_rule(
             "the encryption configuration must have exactly one rule",
         ));
     };
-    let bucket_key = rule.bucket_key_enabled == Some(true);
+    let is_bucket_key_enabled = rule.bucket_key_enabled == Some(true);
     let Some(encryption_by_default) = rule.apply_server_side_encryption_by_default else {
         return Ok(DefaultEncryptionRule {
-            bucket_key,
+            bucket_key: is_bucket_key_enabled,
             ..DefaultEncryptionRule::default()
         });
     };
@@ -268,7 +268,7 @@ fn parse_rule(
         ALGORITHM_AWS_KMS => Ok(DefaultEncryptionRule {
             is_kms: true,
             key_id,
-            bucket_key,
+            bucket_key: is_bucket_key_enabled,
             ..DefaultEncryptionRule::default()
         }),
         ALGORITHM_AES256 if key_id.is_some() => {
@@ -277,7 +277,7 @@ fn parse_rule(
             Err(errors::rejection(S3ErrorCode::InvalidArgument, message))
         }
         ALGORITHM_AES256 => Ok(DefaultEncryptionRule {
-            bucket_key,
+            bucket_key: is_bucket_key_enabled,
             ..DefaultEncryptionRule::default()
         }),
         ServerSideEncryption::AWS_KMS_DSSE => {

@@ -1,7 +1,7 @@
 //! Handler for PostObject (browser form uploads).
 
 use super::encryption::to_header_map;
-use super::operations::{DEFAULT_CHECKSUM, Operations, access_request, request_url};
+use super::operations::{DEFAULT_CHECKSUM_KIND, Operations, extract_access_request, request_url};
 use super::settings::parse_document;
 use super::tagging::parse_tags;
 use super::translate;
@@ -11,7 +11,7 @@ use crate::errors::{self, Rejection, to_s3_error};
 use crate::request::form::{self, FormFields, FormUpload, PendingFormUpload};
 use crate::request::form_policy;
 use crate::request::form_signature::required_field;
-use crate::request::headers::{joined_header_values, reject_unsupported, stored_headers};
+use crate::request::headers::{extract_stored_headers, joined_header_values, reject_unsupported};
 use crate::request::hoisted::parse_header;
 use crate::request::normalize::canonicalize_headers;
 use crate::request::normalize::xml::normalize;
@@ -54,33 +54,39 @@ impl Operations {
                 "The key must not be empty.",
             )));
         }
-        let allowed_sizes = form_policy::enforce_policy(&fields, bucket).map_err(to_s3_error)?;
+        let allowed_size_range =
+            form_policy::enforce_policy(&fields, bucket).map_err(to_s3_error)?;
         let request_headers = form_fields_to_headers(&fields).map_err(to_s3_error)?;
-        let access = form_access_request(&access_request(&request, bucket)?, key, &request_headers)
-            .with_event_kind(EventKind::Post);
-        if access.requester().is_anonymous() {
+        let access_request = form_access_request(
+            &extract_access_request(&request, bucket)?,
+            key,
+            &request_headers,
+        )
+        .with_event_kind(EventKind::Post);
+        if access_request.requester().is_anonymous() {
             // Authorize against the cached configuration first, so that denied anonymous uploads
             // put no load on the metadata service.
-            access
+            access_request
                 .authorize_with_refresh(&*self.backend)
                 .await
                 .map_err(to_s3_error)?;
         }
-        let _permit = self.acquire_anonymous_upload_permit(&access)?;
+        let _permit = self.acquire_anonymous_upload_permit(&access_request)?;
         let expected_digests =
             ExpectedDigests::from_headers(&request_headers).map_err(to_s3_error)?;
-        let mut object_headers = stored_headers(&request_headers).map_err(to_s3_error)?;
-        retention::validate_lock_headers(&*self.backend, &access, &object_headers)
+        let mut object_headers = extract_stored_headers(&request_headers).map_err(to_s3_error)?;
+        retention::validate_lock_headers(&*self.backend, &access_request, &object_headers)
             .await
             .map_err(to_s3_error)?;
-        self.add_acl_to_stored_headers(&access, &request_headers, &mut object_headers)
+        self.add_acl_to_stored_headers(&access_request, &request_headers, &mut object_headers)
             .await?;
         let requested_encryption =
-            self.requested_encryption(&request.extensions, &request_headers)?;
-        let encryption = WriteEncryption::new(&*self.backend, &access, requested_encryption)
-            .await
-            .map_err(to_s3_error)?;
-        encryption.add_to_headers(&mut object_headers);
+            self.parse_requested_encryption(&request.extensions, &request_headers)?;
+        let write_encryption =
+            WriteEncryption::new(&*self.backend, &access_request, requested_encryption)
+                .await
+                .map_err(to_s3_error)?;
+        write_encryption.add_to_headers(&mut object_headers);
         let object_key = translate::parse_key(key).map_err(to_s3_error)?;
         let destination = WriteDestination::Object {
             key: object_key.clone(),
@@ -90,21 +96,27 @@ impl Operations {
         let default_checksum_kinds = if expected_digests.kind().is_some() {
             &[][..]
         } else {
-            &[DEFAULT_CHECKSUM]
+            &[DEFAULT_CHECKSUM_KIND]
         };
         let mut file_source = BodySource::from_form(
             file,
-            &allowed_sizes,
+            &allowed_size_range,
             expected_digests,
             default_checksum_kinds,
         );
-        let store_result = encryption
-            .store(&*self.backend, &access, destination, &mut file_source)
+        let store_result = write_encryption
+            .store(
+                &*self.backend,
+                &access_request,
+                destination,
+                &mut file_source,
+            )
             .await;
-        let stored_object = store_result
-            .map_err(|error| to_s3_error(map_upload_error(error, &file_source, &allowed_sizes)))?;
+        let stored_object = store_result.map_err(|error| {
+            to_s3_error(map_upload_error(error, &file_source, &allowed_size_range))
+        })?;
 
-        let mut response_headers = encryption.response_headers();
+        let mut response_headers = write_encryption.response_headers();
         response_headers.extend(
             stored_object
                 .version_id
@@ -121,7 +133,10 @@ impl Operations {
         }
         let mut response_header_map = headers::transport_headers(stored_object.transports);
         response_header_map.extend(to_header_map(response_headers));
-        response_header_map.extend(self.look_up_expiration_headers(&access, &object_key).await);
+        response_header_map.extend(
+            self.look_up_expiration_headers(&access_request, &object_key)
+                .await,
+        );
         let mut response =
             S3Response::with_headers(PostObjectOutput::default(), response_header_map);
         response.extensions.insert(PostedObject {
@@ -139,14 +154,14 @@ impl Operations {
     }
 }
 
-/// Maps a write error to an S3 error. A file that is too large for `allowed_sizes` arrives here as
+/// Maps a write error to an S3 error. A file that is too large for `allowed_size_range` arrives here as
 /// `SourceError::TooLong`, and one that is too small as `SourceError::Truncated`.
 fn map_upload_error(
     error: WriteError,
     file_source: &dyn ObjectSource,
-    allowed_sizes: &RangeInclusive<u64>,
+    allowed_size_range: &RangeInclusive<u64>,
 ) -> Rejection {
-    let (min_bytes, max_bytes) = (allowed_sizes.start(), allowed_sizes.end());
+    let (min_bytes, max_bytes) = (allowed_size_range.start(), allowed_size_range.end());
     match error {
         WriteError::Source(SourceError::TooLong) => {
             let message = format!(
@@ -192,11 +207,11 @@ fn form_access_request(
 fn tagging_xml_to_header(tagging_xml: &str) -> Result<String, Rejection> {
     let normalized_xml = normalize(tagging_xml.as_bytes())?;
     let parse_result = parse_document(std::str::from_utf8(&normalized_xml).unwrap_or_default());
-    let parse_result = parse_result.map_err(|_| {
+    let tagging = parse_result.map_err(|_| {
         super::settings::malformed_xml("the form field 'tagging' is not a valid Tagging document")
     })?;
     Ok(attributes::encode_tags(&parse_tags(
-        parse_result,
+        tagging,
         OBJECT_TAGS_MAX,
     )?))
 }

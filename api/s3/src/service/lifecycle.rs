@@ -1,13 +1,13 @@
 //! Handlers for a bucket's lifecycle configuration, and the expiration headers of responses.
 
 use super::lifecycle_rules;
-use super::operations::{Operations, access_request};
+use super::operations::{Operations, extract_access_request};
 use super::rdma_body::{BodyTransport, requested_body_transport};
 use super::translate::timestamp_to_dto;
 use crate::body::payload::RawBody;
 use crate::errors::{self, to_s3_error};
 use crate::query::percent_encode;
-use crate::request::headers::stored_headers;
+use crate::request::headers::extract_stored_headers;
 use crate::request::normalize::canonical_headers;
 use hyper::HeaderMap;
 use hyper::header::HeaderValue;
@@ -43,27 +43,27 @@ impl Operations {
         &self,
         request: S3Request<GetBucketLifecycleConfigurationInput>,
     ) -> S3Result<S3Response<GetBucketLifecycleConfigurationOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
-        let settings = buckets::authorized_settings(&*self.backend, &access)
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
+        let settings = buckets::authorized_settings(&*self.backend, &access_request)
             .await
             .map_err(to_s3_error)?;
-        let lifecycle = settings
+        let lifecycle_config = settings
             .documents
             .get(DOCUMENT_NAME)
             .and_then(|text| LifecycleConfig::from_json(text));
-        let Some(lifecycle) = lifecycle else {
+        let Some(lifecycle_config) = lifecycle_config else {
             let message = "The lifecycle configuration does not exist";
             return Err(to_s3_error(errors::rejection(
                 S3ErrorCode::NoSuchLifecycleConfiguration,
                 message,
             )));
         };
-        let transition_minimum_size = lifecycle
+        let transition_minimum_size = lifecycle_config
             .transition_minimum
             .clone()
             .unwrap_or_else(|| DEFAULT_TRANSITION_MINIMUM_SIZE.to_owned());
         Ok(S3Response::new(GetBucketLifecycleConfigurationOutput {
-            rules: Some(lifecycle_rules::rules_to_dto(&lifecycle)),
+            rules: Some(lifecycle_rules::rules_to_dto(&lifecycle_config)),
             transition_default_minimum_object_size: Some(transition_minimum_size.into()),
         }))
     }
@@ -72,7 +72,7 @@ impl Operations {
         &self,
         request: S3Request<PutBucketLifecycleConfigurationInput>,
     ) -> S3Result<S3Response<PutBucketLifecycleConfigurationOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
         let Some(configuration) = request.input.lifecycle_configuration else {
             let message = "The request body must contain a LifecycleConfiguration.";
             return Err(to_s3_error(errors::rejection(
@@ -98,15 +98,15 @@ impl Operations {
             )));
         }
         let rules = lifecycle_rules::parse_rules(configuration).map_err(to_s3_error)?;
-        let lifecycle = LifecycleConfig {
+        let lifecycle_config = LifecycleConfig {
             rules,
             transition_minimum: Some(transition_minimum_size.clone()),
         };
         let settings_change = BucketChange::Document {
             name: DOCUMENT_NAME.to_owned(),
-            text: Some(lifecycle.to_json()),
+            text: Some(lifecycle_config.to_json()),
         };
-        buckets::change_settings(&*self.backend, &access, settings_change)
+        buckets::change_settings(&*self.backend, &access_request, settings_change)
             .await
             .map_err(to_s3_error)?;
         Ok(S3Response::new(PutBucketLifecycleConfigurationOutput {
@@ -118,13 +118,16 @@ impl Operations {
         &self,
         request: S3Request<DeleteBucketLifecycleInput>,
     ) -> S3Result<S3Response<DeleteBucketLifecycleOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
-        self.remove_setting(&access, DOCUMENT_NAME).await?;
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
+        self.remove_setting(&access_request, DOCUMENT_NAME).await?;
         Ok(S3Response::new(DeleteBucketLifecycleOutput {}))
     }
 
     /// Returns the lifecycle rules of the request's bucket, if it has any.
-    fn bucket_lifecycle(&self, access_request: &AccessRequest) -> Option<Arc<LifecycleConfig>> {
+    fn bucket_lifecycle_config(
+        &self,
+        access_request: &AccessRequest,
+    ) -> Option<Arc<LifecycleConfig>> {
         let config = self.backend.config();
         if config.settings.is_empty() {
             return None;
@@ -143,12 +146,12 @@ impl Operations {
         requested_version: Option<VersionRef>,
         lifecycle_object: &LifecycleObject<'_>,
     ) {
-        let lifecycle = if requested_version.is_none() {
-            self.bucket_lifecycle(access_request)
+        let lifecycle_config = if requested_version.is_none() {
+            self.bucket_lifecycle_config(access_request)
         } else {
             None
         };
-        let expiry = lifecycle.as_ref().and_then(|lifecycle| {
+        let expiry = lifecycle_config.as_ref().and_then(|lifecycle| {
             lifecycle.current_version_expiry(lifecycle_object, self.backend.lifecycle_day())
         });
         if let Some(value) = expiry.and_then(expiration_header_value) {
@@ -164,7 +167,7 @@ impl Operations {
         request: &S3Request<PutObjectInput>,
         modified_ms: u64,
     ) {
-        if self.bucket_lifecycle(access_request).is_none() {
+        if self.bucket_lifecycle_config(access_request).is_none() {
             return;
         }
         let body_size = request
@@ -175,7 +178,7 @@ impl Operations {
             Ok(BodyTransport::Rdma(client_memory)) if body_size == 0 => client_memory.bytes,
             _ => body_size,
         };
-        let attributes = stored_headers(canonical_headers(request))
+        let attributes = extract_stored_headers(canonical_headers(request))
             .map(|stored| attributes::split_attributes(stored).1)
             .unwrap_or_default();
         let lifecycle_object =
@@ -191,7 +194,7 @@ impl Operations {
         key: &ObjectKey,
     ) -> HeaderMap {
         let mut headers = HeaderMap::new();
-        if self.bucket_lifecycle(access_request).is_some()
+        if self.bucket_lifecycle_config(access_request).is_some()
             && let Ok(open_object) = self
                 .backend
                 .get(
@@ -221,9 +224,12 @@ impl Operations {
         key: &ObjectKey,
         created_ms: u64,
     ) -> Option<(Timestamp, Option<String>)> {
-        let lifecycle = self.bucket_lifecycle(access_request)?;
-        let expiry =
-            lifecycle.upload_expiry(key.as_str(), created_ms, self.backend.lifecycle_day())?;
+        let lifecycle_config = self.bucket_lifecycle_config(access_request)?;
+        let expiry = lifecycle_config.upload_expiry(
+            key.as_str(),
+            created_ms,
+            self.backend.lifecycle_day(),
+        )?;
         let rule_id = HeaderValue::from_bytes(expiry.rule_id.as_bytes())
             .is_ok()
             .then(|| expiry.rule_id.to_owned());

@@ -373,16 +373,19 @@ fn parse_abort_days(
 /// prefixes.
 fn check_legacy_rules(rules: &[Rule]) -> Result<(), Rejection> {
     let is_legacy = |rule: &Rule| rule.filter.form == FilterForm::Rule;
-    let first_is_legacy = rules.first().is_some_and(is_legacy);
-    if rules.iter().any(|rule| is_legacy(rule) != first_is_legacy) {
-        return Err(invalid_request(if first_is_legacy {
+    let is_first_rule_legacy = rules.first().is_some_and(is_legacy);
+    if rules
+        .iter()
+        .any(|rule| is_legacy(rule) != is_first_rule_legacy)
+    {
+        return Err(invalid_request(if is_first_rule_legacy {
             "Filter element can only be used in Lifecycle V2."
         } else {
             "Base level prefix cannot be used in Lifecycle V2, prefixes are only supported in the \
              Filter."
         }));
     }
-    if !first_is_legacy {
+    if !is_first_rule_legacy {
         return Ok(());
     }
     let action_predicates: [(&str, ActionPredicate); 3] = [
@@ -420,8 +423,8 @@ fn check_legacy_rules(rules: &[Rule]) -> Result<(), Rejection> {
 
 /// Converts stored rules back to the S3 API types. Each filter keeps the form in which the client
 /// submitted it.
-pub(super) fn rules_to_dto(lifecycle: &LifecycleConfig) -> Vec<LifecycleRule> {
-    lifecycle.rules.iter().map(rule_to_dto).collect()
+pub(super) fn rules_to_dto(lifecycle_config: &LifecycleConfig) -> Vec<LifecycleRule> {
+    lifecycle_config.rules.iter().map(rule_to_dto).collect()
 }
 
 fn rule_to_dto(rule: &Rule) -> LifecycleRule {

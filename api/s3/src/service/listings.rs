@@ -1,6 +1,6 @@
 //! Handlers for ListObjects (V1 and V2), ListMultipartUploads and ListParts.
 
-use super::operations::{Operations, access_request};
+use super::operations::{Operations, extract_access_request};
 use super::translate::{
     self, ChecksumFields, algorithm_to_dto, checksum_type_to_dto, etag_to_dto, timestamp_to_dto,
 };
@@ -28,8 +28,8 @@ pub(super) struct KeyEncoding {
 }
 
 impl KeyEncoding {
-    pub(super) fn new(encoding: Option<&EncodingType>) -> S3Result<Self> {
-        match encoding.map(EncodingType::as_str) {
+    pub(super) fn new(encoding_type: Option<&EncodingType>) -> S3Result<Self> {
+        match encoding_type.map(EncodingType::as_str) {
             None => Ok(Self {
                 is_url_encoded: false,
             }),
@@ -134,7 +134,7 @@ impl Operations {
         &self,
         request: S3Request<ListObjectsInput>,
     ) -> S3Result<S3Response<ListObjectsOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
         let input = request.input;
         let key_encoding = KeyEncoding::new(input.encoding_type.as_ref())?;
         let limit = translate::parse_list_limit(input.max_keys, "max-keys").map_err(to_s3_error)?;
@@ -144,10 +144,10 @@ impl Operations {
             start_after: clone_if_non_empty(input.marker.as_ref()),
             limit,
         };
-        let page = listing::list_page(&*self.backend, &access, &page_request)
+        let page = listing::list_page(&*self.backend, &access_request, &page_request)
             .await
             .map_err(to_s3_error)?;
-        let owner = self.resolve_bucket_owner(&access).await?;
+        let owner = self.resolve_bucket_owner(&access_request).await?;
         let response_page = to_response_page(page, key_encoding, Some(&owner));
         Ok(S3Response::new(ListObjectsOutput {
             name: Some(input.bucket),
@@ -168,9 +168,9 @@ impl Operations {
         &self,
         request: S3Request<ListObjectsV2Input>,
     ) -> S3Result<S3Response<ListObjectsV2Output>> {
-        let access = access_request(&request, &request.input.bucket)?;
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
         if request.headers.contains_key(listing::IMPORT_HEADER) {
-            listing::check_import_source(&*self.backend, &access)
+            listing::check_import_source(&*self.backend, &access_request)
                 .await
                 .map_err(to_s3_error)?;
         }
@@ -192,11 +192,11 @@ impl Operations {
             start_after,
             limit,
         };
-        let page = listing::list_page(&*self.backend, &access, &page_request)
+        let page = listing::list_page(&*self.backend, &access_request, &page_request)
             .await
             .map_err(to_s3_error)?;
         let owner = if input.fetch_owner == Some(true) {
-            Some(self.resolve_bucket_owner(&access).await?)
+            Some(self.resolve_bucket_owner(&access_request).await?)
         } else {
             None
         };
@@ -272,7 +272,7 @@ impl Operations {
         &self,
         request: S3Request<ListMultipartUploadsInput>,
     ) -> S3Result<S3Response<ListMultipartUploadsOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
         let input = request.input;
         let key_encoding = KeyEncoding::new(input.encoding_type.as_ref())?;
         let limit =
@@ -289,14 +289,16 @@ impl Operations {
                 .map(|key| (key, upload_id_marker)),
             limit,
         };
-        let page = upload_listing::list(&*self.backend, &access, &page_request)
+        let page = upload_listing::list(&*self.backend, &access_request, &page_request)
             .await
             .map_err(to_s3_error)?;
-        let bucket_owner = self.resolve_bucket_owner(&access).await?;
-        let owners_and_uploads = page
-            .uploads
-            .into_iter()
-            .map(|upload| (self.upload_owner(&access, &upload, &bucket_owner), upload));
+        let bucket_owner = self.resolve_bucket_owner(&access_request).await?;
+        let owners_and_uploads = page.uploads.into_iter().map(|upload| {
+            (
+                self.upload_owner(&access_request, &upload, &bucket_owner),
+                upload,
+            )
+        });
         let uploads = owners_and_uploads.map(|(upload_owner, upload)| MultipartUpload {
             key: Some(key_encoding.encode(&upload.key)),
             upload_id: Some(upload.upload.to_string()),
@@ -341,7 +343,7 @@ impl Operations {
         &self,
         request: S3Request<ListPartsInput>,
     ) -> S3Result<S3Response<ListPartsOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
         let input = request.input;
         let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
         let upload_id = translate::parse_upload_id(&input.upload_id).map_err(to_s3_error)?;
@@ -352,7 +354,7 @@ impl Operations {
             .map_or(0, |marker| u32::try_from(marker).unwrap_or(0));
         let parts_page = upload::list_parts(
             &*self.backend,
-            &access,
+            &access_request,
             &key,
             upload_id,
             part_number_marker,
@@ -361,17 +363,17 @@ impl Operations {
         .await
         .map_err(to_s3_error)?;
         if let Some(encryption) = parse_encryption_header(&parts_page.upload.headers) {
-            check_checksum_access(&*self.backend, &access, &encryption)
+            check_checksum_access(&*self.backend, &access_request, &encryption)
                 .await
                 .map_err(to_s3_error)?;
         }
         let owner = self.upload_owner(
-            &access,
+            &access_request,
             &parts_page.upload,
-            &self.resolve_bucket_owner(&access).await?,
+            &self.resolve_bucket_owner(&access_request).await?,
         );
         let (abort_date, abort_rule_id) = self
-            .upload_abort_schedule(&access, &key, parts_page.upload.created_ms)
+            .upload_abort_schedule(&access_request, &key, parts_page.upload.created_ms)
             .unzip();
         let last_part_number = parts_page
             .parts
@@ -384,17 +386,17 @@ impl Operations {
             .unwrap_or(STANDARD_STORAGE_CLASS)
             .to_owned();
         let parts = parts_page.parts.into_iter().map(|part| {
-            let checksums = ChecksumFields::new(&part.checksums);
+            let checksum_fields = ChecksumFields::new(&part.checksums);
             Part {
                 part_number: i32::try_from(part.number).ok(),
                 size: i64::try_from(part.size).ok(),
                 e_tag: Some(etag_to_dto(part.etag)),
                 last_modified: Some(timestamp_to_dto(part.modified_ms)),
-                checksum_crc32: checksums.crc32,
-                checksum_crc32c: checksums.crc32c,
-                checksum_crc64nvme: checksums.crc64nvme,
-                checksum_sha1: checksums.sha1,
-                checksum_sha256: checksums.sha256,
+                checksum_crc32: checksum_fields.crc32,
+                checksum_crc32c: checksum_fields.crc32c,
+                checksum_crc64nvme: checksum_fields.crc64nvme,
+                checksum_sha1: checksum_fields.sha1,
+                checksum_sha256: checksum_fields.sha256,
             }
         });
         Ok(S3Response::new(ListPartsOutput {

@@ -1,6 +1,6 @@
 //! Handlers for a bucket's server access logging configuration.
 
-use super::operations::{Operations, access_request};
+use super::operations::{Operations, extract_access_request};
 use super::settings::malformed_xml;
 use crate::errors::{Rejection, custom_rejection, not_implemented, to_s3_error};
 use crate::request::auth::parse_bucket_name;
@@ -28,8 +28,8 @@ impl Operations {
         &self,
         request: S3Request<GetBucketLoggingInput>,
     ) -> S3Result<S3Response<GetBucketLoggingOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
-        let settings = buckets::authorized_settings(&*self.backend, &access)
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
+        let settings = buckets::authorized_settings(&*self.backend, &access_request)
             .await
             .map_err(to_s3_error)?;
         let log_target = LogTarget::from_settings(&settings).and_then(|target| (*target).clone());
@@ -43,18 +43,18 @@ impl Operations {
         &self,
         request: S3Request<PutBucketLoggingInput>,
     ) -> S3Result<S3Response<PutBucketLoggingOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
         let log_target_json = match request.input.bucket_logging_status.logging_enabled {
             Some(logging_config) => {
                 let log_target = parse_log_target(logging_config).map_err(to_s3_error)?;
                 let config = self.backend.refresh_config().await.map_err(to_s3_error)?;
-                check_log_target(&config, &access, &log_target, &self.region)
+                check_log_target(&config, &access_request, &log_target, &self.region)
                     .map_err(to_s3_error)?;
                 Some(serde_json::to_string(&log_target).unwrap_or_default())
             }
             None => None,
         };
-        let current_settings = buckets::authorized_settings(&*self.backend, &access)
+        let current_settings = buckets::authorized_settings(&*self.backend, &access_request)
             .await
             .map_err(to_s3_error)?;
         if log_target_json.is_some()
@@ -66,7 +66,7 @@ impl Operations {
                 name: LOGGING_DOCUMENT_NAME.to_owned(),
                 text: log_target_json,
             };
-            buckets::change_settings(&*self.backend, &access, settings_change)
+            buckets::change_settings(&*self.backend, &access_request, settings_change)
                 .await
                 .map_err(to_s3_error)?;
             self.refresh_config_best_effort().await;

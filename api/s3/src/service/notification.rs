@@ -1,6 +1,6 @@
 //! Handlers for a bucket's event notification configuration.
 
-use super::operations::{Operations, access_request};
+use super::operations::{Operations, extract_access_request};
 use crate::errors::{self, Rejection, to_s3_error};
 use s3s::dto::{
     Event, FilterRule, FilterRuleName, GetBucketNotificationConfigurationInput,
@@ -25,14 +25,14 @@ impl Operations {
         &self,
         request: S3Request<GetBucketNotificationConfigurationInput>,
     ) -> S3Result<S3Response<GetBucketNotificationConfigurationOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
-        let settings = buckets::authorized_settings(&*self.backend, &access)
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
+        let settings = buckets::authorized_settings(&*self.backend, &access_request)
             .await
             .map_err(to_s3_error)?;
         let notification_rules = settings
             .documents
             .get(DOCUMENT_NAME)
-            .map(|rules_text| NotificationRules::from_json(rules_text).0);
+            .map(|rules_json| NotificationRules::from_json(rules_json).0);
         let queue_configurations = notification_rules
             .map(|notification_rules| notification_rules.into_iter().map(rule_to_dto).collect());
         let output = GetBucketNotificationConfigurationOutput {
@@ -49,8 +49,8 @@ impl Operations {
         &self,
         request: S3Request<PutBucketNotificationConfigurationInput>,
     ) -> S3Result<S3Response<PutBucketNotificationConfigurationOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
-        buckets::find(&*self.backend, &access)
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
+        buckets::authorized_bucket(&*self.backend, &access_request)
             .await
             .map_err(to_s3_error)?;
         let input = request.input;
@@ -73,12 +73,12 @@ impl Operations {
                     .map_err(to_s3_error)?;
             }
         }
-        let rules_text = (!notification_rules.0.is_empty()).then(|| notification_rules.to_json());
+        let rules_json = (!notification_rules.0.is_empty()).then(|| notification_rules.to_json());
         let settings_change = BucketChange::Document {
             name: DOCUMENT_NAME.to_owned(),
-            text: rules_text,
+            text: rules_json,
         };
-        buckets::change_settings(&*self.backend, &access, settings_change)
+        buckets::change_settings(&*self.backend, &access_request, settings_change)
             .await
             .map_err(to_s3_error)?;
         Ok(S3Response::new(

@@ -1,14 +1,16 @@
 //! Handlers for PutObject, DeleteObject, DeleteObjects and CopyObject.
 
 use super::encryption::to_header_map;
-use super::operations::{DEFAULT_CHECKSUM, Operations, access_request, header, requester};
+use super::operations::{
+    DEFAULT_CHECKSUM_KIND, Operations, extract_access_request, extract_requester, header,
+};
 use super::retention::require_checksum;
 use super::translate::{self, ChecksumFields, etag_to_dto, timestamp_to_dto};
 use crate::body::expected::{ExpectedDigests, reject_transient_checksums};
 use crate::errors::{self, Rejection, to_s3_error};
 use crate::query::percent_encode;
 use crate::request::auth::parse_bucket_name;
-use crate::request::headers::stored_headers;
+use crate::request::headers::extract_stored_headers;
 use crate::request::normalize::canonical_headers;
 use crate::response::headers;
 use crate::response::xml::echo_if_valid_xml;
@@ -37,26 +39,31 @@ impl Operations {
         &self,
         request: S3Request<PutObjectInput>,
     ) -> S3Result<S3Response<PutObjectOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
-        let _permit = self.acquire_anonymous_upload_permit(&access)?;
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
+        let _permit = self.acquire_anonymous_upload_permit(&access_request)?;
         let mut object_headers =
-            stored_headers(canonical_headers(&request)).map_err(to_s3_error)?;
+            extract_stored_headers(canonical_headers(&request)).map_err(to_s3_error)?;
         if attributes::requests_object_lock(&object_headers) {
             require_checksum(&request.headers).map_err(to_s3_error)?;
         }
-        retention::validate_lock_headers(&*self.backend, &access, &object_headers)
+        retention::validate_lock_headers(&*self.backend, &access_request, &object_headers)
             .await
             .map_err(to_s3_error)?;
-        self.add_acl_to_stored_headers(&access, canonical_headers(&request), &mut object_headers)
-            .await?;
+        self.add_acl_to_stored_headers(
+            &access_request,
+            canonical_headers(&request),
+            &mut object_headers,
+        )
+        .await?;
         let requested_encryption =
-            self.requested_encryption(&request.extensions, canonical_headers(&request))?;
-        let encryption = WriteEncryption::new(&*self.backend, &access, requested_encryption)
-            .await
-            .map_err(to_s3_error)?;
-        encryption.add_to_headers(&mut object_headers);
+            self.parse_requested_encryption(&request.extensions, canonical_headers(&request))?;
+        let write_encryption =
+            WriteEncryption::new(&*self.backend, &access_request, requested_encryption)
+                .await
+                .map_err(to_s3_error)?;
+        write_encryption.add_to_headers(&mut object_headers);
         if let Some(replica_identity) = self
-            .checked_replica_identity(&request.extensions, &access)
+            .checked_replica_identity(&request.extensions, &access_request)
             .await?
         {
             replica_identity.add_to_headers(&mut object_headers);
@@ -65,10 +72,14 @@ impl Operations {
             translate::parse_key(&request.input.key).map_err(to_s3_error)?,
             parse_put_precondition(&request.input)?,
         );
-        let write_access_request =
-            reading::with_precondition_permission(&*self.backend, &access, &key, &precondition)
-                .await
-                .map_err(to_s3_error)?;
+        let write_access_request = reading::with_precondition_permission(
+            &*self.backend,
+            &access_request,
+            &key,
+            &precondition,
+        )
+        .await
+        .map_err(to_s3_error)?;
         let destination = WriteDestination::Object {
             key,
             headers: object_headers,
@@ -77,32 +88,32 @@ impl Operations {
         let default_checksum_kinds = if has_checksum_header(&request.headers) {
             &[][..]
         } else {
-            &[DEFAULT_CHECKSUM]
+            &[DEFAULT_CHECKSUM_KIND]
         };
         let (put_result, mut response_headers) = self
             .store_body(
                 &request,
                 &write_access_request,
-                (destination, &encryption),
+                (destination, &write_encryption),
                 default_checksum_kinds,
             )
             .await?;
-        response_headers.extend(to_header_map(encryption.response_headers()));
+        response_headers.extend(to_header_map(write_encryption.response_headers()));
         self.add_expiration_header_for_put(
             &mut response_headers,
             &write_access_request,
             &request,
             put_result.modified_ms,
         );
-        let checksums = ChecksumFields::new(&put_result.summary.checksums);
+        let checksum_fields = ChecksumFields::new(&put_result.summary.checksums);
         let output = PutObjectOutput {
             e_tag: Some(etag_to_dto(put_result.summary.etag)),
-            checksum_crc32: checksums.crc32,
-            checksum_crc32c: checksums.crc32c,
-            checksum_crc64nvme: checksums.crc64nvme,
-            checksum_sha1: checksums.sha1,
-            checksum_sha256: checksums.sha256,
-            checksum_type: checksums.checksum_type,
+            checksum_crc32: checksum_fields.crc32,
+            checksum_crc32c: checksum_fields.crc32c,
+            checksum_crc64nvme: checksum_fields.crc64nvme,
+            checksum_sha1: checksum_fields.sha1,
+            checksum_sha256: checksum_fields.sha256,
+            checksum_type: checksum_fields.checksum_type,
             version_id: put_result.version_id.map(|id| id.to_string()),
             ..PutObjectOutput::default()
         };
@@ -113,15 +124,15 @@ impl Operations {
         &self,
         request: S3Request<DeleteObjectInput>,
     ) -> S3Result<S3Response<DeleteObjectOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
         let input = request.input;
         if let Some(replica_identity) = self
-            .checked_replica_identity(&request.extensions, &access)
+            .checked_replica_identity(&request.extensions, &access_request)
             .await?
         {
             let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
             let commit_result = replica_identity
-                .commit_delete_marker(&*self.backend, &access, &key)
+                .commit_delete_marker(&*self.backend, &access_request, &key)
                 .await;
             return Ok(S3Response::new(DeleteObjectOutput {
                 delete_marker: Some(true),
@@ -144,7 +155,7 @@ impl Operations {
             },
             bypass_governance: input.bypass_governance_retention == Some(true),
         };
-        let delete_outcome = delete::delete_one(&*self.backend, &access, &delete_request)
+        let delete_outcome = delete::delete_one(&*self.backend, &access_request, &delete_request)
             .await
             .map_err(to_s3_error)?;
         Ok(S3Response::new(DeleteObjectOutput {
@@ -161,7 +172,7 @@ impl Operations {
         &self,
         request: S3Request<DeleteObjectsInput>,
     ) -> S3Result<S3Response<DeleteObjectsOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
         let object_identifiers = request.input.delete.objects;
         let is_quiet = request.input.delete.quiet == Some(true);
         if object_identifiers.is_empty() || object_identifiers.len() > LIST_KEYS_MAX {
@@ -177,23 +188,25 @@ impl Operations {
         for identifier in object_identifiers {
             match parse_delete_request(&identifier, bypass_governance) {
                 Ok(_)
-                    if access.requester().is_anonymous()
-                        && !self.is_delete_allowed_by_cached_config(&access, &identifier) =>
+                    if access_request.requester().is_anonymous()
+                        && !self
+                            .is_delete_allowed_by_cached_config(&access_request, &identifier) =>
                 {
                     failures.push(to_delete_error(&identifier, AccessError::Denied.into()));
                 }
-                Ok(deletion) => pending_deletions.push((deletion, identifier)),
+                Ok(delete_request) => pending_deletions.push((delete_request, identifier)),
                 Err(rejection) => failures.push(to_delete_error(&identifier, rejection)),
             }
         }
-        if access.requester().is_anonymous() && pending_deletions.is_empty() {
+        if access_request.requester().is_anonymous() && pending_deletions.is_empty() {
             return Err(to_s3_error(AccessError::Denied));
         }
         let delete_requests = pending_deletions
             .iter()
-            .map(|(deletion, _)| deletion.clone())
+            .map(|(delete_request, _)| delete_request.clone())
             .collect();
-        let delete_results = delete::delete_many(&*self.backend, &access, delete_requests).await;
+        let delete_results =
+            delete::delete_many(&*self.backend, &access_request, delete_requests).await;
         for ((_, identifier), delete_result) in pending_deletions.into_iter().zip(delete_results) {
             match delete_result {
                 Ok(_) if is_quiet => {}
@@ -214,7 +227,7 @@ impl Operations {
         &self,
         request: S3Request<CopyObjectInput>,
     ) -> S3Result<S3Response<CopyObjectOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
         reject_transient_checksums(&request.headers).map_err(to_s3_error)?;
         let input = &request.input;
         let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
@@ -231,7 +244,7 @@ impl Operations {
             ..parse_copy_source(&request, &input.copy_source)?
         };
         let requested_encryption =
-            self.requested_encryption(&request.extensions, canonical_headers(&request))?;
+            self.parse_requested_encryption(&request.extensions, canonical_headers(&request))?;
         let replaces_metadata = match input
             .metadata_directive
             .as_ref()
@@ -262,14 +275,14 @@ impl Operations {
             || copy_source.version.is_some();
         let has_changes =
             has_changes || requested_encryption.is_some() || input.checksum_algorithm.is_some();
-        let is_self_copy =
-            copy_source.key == key && copy_source.read_access_request.bucket() == access.bucket();
+        let is_self_copy = copy_source.key == key
+            && copy_source.read_access_request.bucket() == access_request.bucket();
         // As in S3, reject a copy of an object onto itself that changes nothing, unless the bucket
         // has default encryption.
         if !has_changes
             && is_self_copy
             && self
-                .get_setting(&access, bucket_default::DOCUMENT_NAME)
+                .get_setting(&access_request, bucket_default::DOCUMENT_NAME)
                 .await?
                 .is_none()
         {
@@ -288,9 +301,10 @@ impl Operations {
         } else {
             Some(copy_source.fetch_tags(&*self.backend).await)
         };
-        let write_access_request = source_tags
-            .as_ref()
-            .map_or_else(|| access.clone(), |tags| with_source_tags(&access, tags));
+        let write_access_request = source_tags.as_ref().map_or_else(
+            || access_request.clone(),
+            |tags| with_source_tags(&access_request, tags),
+        );
         write_access_request
             .authorize_with_refresh(&*self.backend)
             .await
@@ -304,7 +318,7 @@ impl Operations {
         .await
         .map_err(to_s3_error)?;
         let mut object_headers =
-            stored_headers(canonical_headers(&request)).map_err(to_s3_error)?;
+            extract_stored_headers(canonical_headers(&request)).map_err(to_s3_error)?;
         retention::validate_lock_headers(&*self.backend, &write_access_request, &object_headers)
             .await
             .map_err(to_s3_error)?;
@@ -314,11 +328,11 @@ impl Operations {
             &mut object_headers,
         )
         .await?;
-        let encryption =
+        let write_encryption =
             WriteEncryption::new(&*self.backend, &write_access_request, requested_encryption)
                 .await
                 .map_err(to_s3_error)?;
-        encryption.add_to_headers(&mut object_headers);
+        write_encryption.add_to_headers(&mut object_headers);
         let (new_headers, new_attributes) = attributes::split_attributes(object_headers);
         let requested_checksum =
             translate::parse_upload_checksum(input.checksum_algorithm.as_ref(), None)
@@ -331,7 +345,7 @@ impl Operations {
             let checksum_kind = requested_checksum
                 .map(|(kind, _)| kind)
                 .or(source_checksum_kind)
-                .unwrap_or(DEFAULT_CHECKSUM);
+                .unwrap_or(DEFAULT_CHECKSUM_KIND);
             let headers = if replaces_metadata {
                 new_headers
             } else {
@@ -383,21 +397,21 @@ impl Operations {
                 &*self.backend,
                 &copy_source,
                 &write_access_request,
-                &encryption,
+                &write_encryption,
                 build_copy_target,
             )
             .await;
         let (put_result, source_version_id) = copy_result.map_err(to_s3_error)?;
-        let checksums = ChecksumFields::new(&put_result.summary.checksums);
+        let checksum_fields = ChecksumFields::new(&put_result.summary.checksums);
         let copy_object_result = CopyObjectResult {
             e_tag: Some(etag_to_dto(put_result.summary.etag)),
             last_modified: Some(timestamp_to_dto(put_result.modified_ms)),
-            checksum_crc32: checksums.crc32,
-            checksum_crc32c: checksums.crc32c,
-            checksum_crc64nvme: checksums.crc64nvme,
-            checksum_sha1: checksums.sha1,
-            checksum_sha256: checksums.sha256,
-            checksum_type: checksums.checksum_type,
+            checksum_crc32: checksum_fields.crc32,
+            checksum_crc32c: checksum_fields.crc32c,
+            checksum_crc64nvme: checksum_fields.crc64nvme,
+            checksum_sha1: checksum_fields.sha1,
+            checksum_sha256: checksum_fields.sha256,
+            checksum_type: checksum_fields.checksum_type,
         };
         let output = CopyObjectOutput {
             copy_object_result: Some(copy_object_result),
@@ -406,7 +420,7 @@ impl Operations {
             ..CopyObjectOutput::default()
         };
         let mut response_headers = headers::transport_headers(put_result.transports);
-        response_headers.extend(to_header_map(encryption.response_headers()));
+        response_headers.extend(to_header_map(write_encryption.response_headers()));
         response_headers.extend(
             self.look_up_expiration_headers(&write_access_request, &key)
                 .await,
@@ -476,7 +490,7 @@ pub(super) fn parse_copy_source<T>(
     };
     let expected_owner = header(request, "x-amz-source-expected-bucket-owner");
     let actions = actions::for_operation("GetObject", version_id.is_some()).unwrap_or_default();
-    let access_request = requester(request)?.access_request(
+    let access_request = extract_requester(request)?.access_request(
         parse_bucket_name(bucket).map_err(to_s3_error)?,
         expected_owner,
     );

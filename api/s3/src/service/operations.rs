@@ -22,7 +22,7 @@ use tenfour_types::ChecksumKind;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// The checksum algorithm that is used for an object if the client specifies none.
-pub(super) const DEFAULT_CHECKSUM: ChecksumKind = ChecksumKind::Crc64Nvme;
+pub(super) const DEFAULT_CHECKSUM_KIND: ChecksumKind = ChecksumKind::Crc64Nvme;
 
 /// Maximum number of concurrent anonymous uploads. Anonymous uploads have their own limit, because
 /// a public bucket lets anyone start them.
@@ -109,7 +109,7 @@ pub(super) fn request_url<T>(request: &S3Request<T>) -> String {
 
 /// Returns the requester, which the authorization hook (`AccessCheck`) stored in the request's
 /// extensions.
-pub(super) fn requester<T>(request: &S3Request<T>) -> S3Result<Requester> {
+pub(super) fn extract_requester<T>(request: &S3Request<T>) -> S3Result<Requester> {
     let requester = request.extensions.get::<Requester>().cloned();
     requester.ok_or_else(|| {
         to_s3_error(errors::rejection(
@@ -129,7 +129,10 @@ pub(super) fn header<'a, T>(request: &'a S3Request<T>, name: &str) -> Option<&'a
 
 /// Returns the `AccessRequest` that `AccessCheck` authorized before the body was read. If there is
 /// none for `bucket`, returns a new one that has not been authorized yet.
-pub(super) fn access_request<T>(request: &S3Request<T>, bucket: &str) -> S3Result<AccessRequest> {
+pub(super) fn extract_access_request<T>(
+    request: &S3Request<T>,
+    bucket: &str,
+) -> S3Result<AccessRequest> {
     if let Some(access_request) = request
         .extensions
         .get::<AccessRequest>()
@@ -138,7 +141,8 @@ pub(super) fn access_request<T>(request: &S3Request<T>, bucket: &str) -> S3Resul
         return Ok(access_request.clone());
     }
     let bucket = parse_bucket_name(bucket).map_err(to_s3_error)?;
-    Ok(requester(request)?.access_request(bucket, header(request, "x-amz-expected-bucket-owner")))
+    Ok(extract_requester(request)?
+        .access_request(bucket, header(request, "x-amz-expected-bucket-owner")))
 }
 
 /// Opens the request body for reading. The returned flag says whether the body has signed
@@ -150,7 +154,7 @@ pub(super) fn open_body<T>(
 ) -> S3Result<(BodySource<Incoming>, bool)> {
     let raw_body = request.extensions.get::<RawBody>();
     let expected_digests = ExpectedDigests::from_headers(&request.headers).map_err(to_s3_error)?;
-    let requester = requester(request)?;
+    let requester = extract_requester(request)?;
     let amz_date = header(request, "x-amz-date").unwrap_or_default();
     let opened_body = raw_body.and_then(|raw_body| {
         let body_source = raw_body.open(

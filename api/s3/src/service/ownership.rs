@@ -1,7 +1,7 @@
 //! Handlers for a bucket's ownership controls, which determine who owns its objects and whether
 //! ACLs are enabled.
 
-use super::operations::{Operations, access_request};
+use super::operations::{Operations, extract_access_request};
 use super::settings::{DELETED_SETTING, malformed_xml};
 use crate::errors::{self, Rejection, custom_rejection, to_s3_error};
 use s3s::dto::{
@@ -36,8 +36,8 @@ impl Operations {
         &self,
         request: S3Request<GetBucketOwnershipControlsInput>,
     ) -> S3Result<S3Response<GetBucketOwnershipControlsOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
-        let settings = buckets::authorized_settings(&*self.backend, &access)
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
+        let settings = buckets::authorized_settings(&*self.backend, &access_request)
             .await
             .map_err(to_s3_error)?;
         if settings
@@ -65,7 +65,7 @@ impl Operations {
         &self,
         request: S3Request<PutBucketOwnershipControlsInput>,
     ) -> S3Result<S3Response<PutBucketOwnershipControlsOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
         let [OwnershipControlsRule { object_ownership }] =
             request.input.ownership_controls.rules.as_slice()
         else {
@@ -81,13 +81,17 @@ impl Operations {
         })?;
         if new_ownership == Ownership::BucketOwnerEnforced {
             let config = self.backend.refresh_config().await.map_err(to_s3_error)?;
-            let bucket = access.check(&config).map_err(to_s3_error)?;
+            let bucket = access_request.check(&config).map_err(to_s3_error)?;
             if !bucket_acl(&bucket, &config.bucket_settings(bucket.id)).is_private() {
                 return Err(to_s3_error(AclError::BucketOwnerEnforced));
             }
         }
-        self.set_setting(&access, OWNERSHIP_DOCUMENT, new_ownership.name().to_owned())
-            .await?;
+        self.set_setting(
+            &access_request,
+            OWNERSHIP_DOCUMENT,
+            new_ownership.name().to_owned(),
+        )
+        .await?;
         Ok(S3Response::new(PutBucketOwnershipControlsOutput::default()))
     }
 
@@ -95,9 +99,13 @@ impl Operations {
         &self,
         request: S3Request<DeleteBucketOwnershipControlsInput>,
     ) -> S3Result<S3Response<DeleteBucketOwnershipControlsOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
-        self.set_setting(&access, OWNERSHIP_DOCUMENT, DELETED_SETTING.to_owned())
-            .await?;
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
+        self.set_setting(
+            &access_request,
+            OWNERSHIP_DOCUMENT,
+            DELETED_SETTING.to_owned(),
+        )
+        .await?;
         Ok(S3Response::new(
             DeleteBucketOwnershipControlsOutput::default(),
         ))

@@ -1,6 +1,6 @@
 //! Handlers for bucket policies, including GetBucketPolicyStatus.
 
-use super::operations::{Operations, access_request};
+use super::operations::{Operations, extract_access_request};
 use crate::errors::{self, Rejection, to_s3_error};
 use s3s::dto::{
     DeleteBucketPolicyInput, DeleteBucketPolicyOutput, GetBucketPolicyInput, GetBucketPolicyOutput,
@@ -24,8 +24,8 @@ impl Operations {
         &self,
         request: S3Request<GetBucketPolicyInput>,
     ) -> S3Result<S3Response<GetBucketPolicyOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
-        let settings = buckets::authorized_settings(&*self.backend, &access)
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
+        let settings = buckets::authorized_settings(&*self.backend, &access_request)
             .await
             .map_err(to_s3_error)?;
         let no_policy_error = || {
@@ -38,10 +38,10 @@ impl Operations {
             text,
             principal_ids,
         } = StoredPolicy::from_settings(&settings).ok_or_else(no_policy_error)?;
-        let policy = iam_directory(&self.backend.config())
+        let policy_text = iam_directory(&self.backend.config())
             .render_with_current_principals(text, &principal_ids);
         Ok(S3Response::new(GetBucketPolicyOutput {
-            policy: Some(policy),
+            policy: Some(policy_text),
         }))
     }
 
@@ -50,9 +50,9 @@ impl Operations {
         &self,
         request: S3Request<GetBucketPolicyStatusInput>,
     ) -> S3Result<S3Response<GetBucketPolicyStatusOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
         let config = self.backend.refresh_config().await.map_err(to_s3_error)?;
-        let bucket = access.check(&config).map_err(to_s3_error)?;
+        let bucket = access_request.check(&config).map_err(to_s3_error)?;
         let settings = config.bucket_settings(bucket.id);
         let policy = StoredPolicy::from_settings(&settings)
             .and_then(|stored_policy| stored_policy.parse().ok());
@@ -72,14 +72,14 @@ impl Operations {
         &self,
         request: S3Request<PutBucketPolicyInput>,
     ) -> S3Result<S3Response<PutBucketPolicyOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
         // Strip the byte order mark that some editors put at the start of a policy file.
         let policy_text = request
             .input
             .policy
             .trim_start_matches('\u{feff}')
             .to_owned();
-        let settings = buckets::authorized_settings(&*self.backend, &access)
+        let settings = buckets::authorized_settings(&*self.backend, &access_request)
             .await
             .map_err(to_s3_error)?;
         let policy = parse_policy(&policy_text, &request.input.bucket).map_err(to_s3_error)?;
@@ -100,7 +100,7 @@ impl Operations {
             principal_ids,
         }
         .to_document(self.backend.feature_level());
-        self.set_setting(&access, POLICY_DOCUMENT, policy_document)
+        self.set_setting(&access_request, POLICY_DOCUMENT, policy_document)
             .await?;
         Ok(S3Response::new(PutBucketPolicyOutput {}))
     }
@@ -109,8 +109,9 @@ impl Operations {
         &self,
         request: S3Request<DeleteBucketPolicyInput>,
     ) -> S3Result<S3Response<DeleteBucketPolicyOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
-        self.remove_setting(&access, POLICY_DOCUMENT).await?;
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
+        self.remove_setting(&access_request, POLICY_DOCUMENT)
+            .await?;
         Ok(S3Response::new(DeleteBucketPolicyOutput {}))
     }
 }

@@ -1,6 +1,6 @@
 //! Handlers for a bucket's public access block, which restricts public policies and ACLs.
 
-use super::operations::{Operations, access_request};
+use super::operations::{Operations, extract_access_request};
 use super::settings::{DELETED_SETTING, parse_document, serialize_document};
 use crate::errors::{custom_rejection, to_s3_error};
 use s3s::dto::{
@@ -16,9 +16,9 @@ impl Operations {
         &self,
         request: S3Request<GetPublicAccessBlockInput>,
     ) -> S3Result<S3Response<GetPublicAccessBlockOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
         let configuration = match self
-            .get_setting(&access, PUBLIC_ACCESS_DOCUMENT)
+            .get_setting(&access_request, PUBLIC_ACCESS_DOCUMENT)
             .await?
             .as_deref()
         {
@@ -42,7 +42,7 @@ impl Operations {
         &self,
         request: S3Request<PutPublicAccessBlockInput>,
     ) -> S3Result<S3Response<PutPublicAccessBlockOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
         let configuration = request.input.public_access_block_configuration;
         let default_to_false = |setting: Option<bool>| Some(setting == Some(true));
         let normalized_configuration = PublicAccessBlockConfiguration {
@@ -52,7 +52,7 @@ impl Operations {
             restrict_public_buckets: default_to_false(configuration.restrict_public_buckets),
         };
         self.set_setting(
-            &access,
+            &access_request,
             PUBLIC_ACCESS_DOCUMENT,
             serialize_document(&normalized_configuration).map_err(to_s3_error)?,
         )
@@ -64,9 +64,13 @@ impl Operations {
         &self,
         request: S3Request<DeletePublicAccessBlockInput>,
     ) -> S3Result<S3Response<DeletePublicAccessBlockOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
-        self.set_setting(&access, PUBLIC_ACCESS_DOCUMENT, DELETED_SETTING.to_owned())
-            .await?;
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
+        self.set_setting(
+            &access_request,
+            PUBLIC_ACCESS_DOCUMENT,
+            DELETED_SETTING.to_owned(),
+        )
+        .await?;
         Ok(S3Response::new(DeletePublicAccessBlockOutput::default()))
     }
 }

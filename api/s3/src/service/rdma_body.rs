@@ -8,7 +8,7 @@
 //! Invariant: an upload with an RDMA descriptor and no HTTP body either stores the data from the
 //! client's memory, or fails. It never stores an empty object or part instead.
 
-use super::operations::{Operations, map_write_error, open_body, requester};
+use super::operations::{Operations, extract_requester, map_write_error, open_body};
 use crate::body::expected::ExpectedDigests;
 use crate::body::payload::{Framing, RawBody};
 use crate::errors::{self, to_s3_error};
@@ -165,7 +165,7 @@ impl Operations {
         let has_empty_body = request
             .extensions
             .get::<RawBody>()
-            .is_none_or(|body| body.payload_info().size == 0);
+            .is_none_or(|raw_body| raw_body.payload_info().size == 0);
         let decline_reason = match transport {
             BodyTransport::Rdma(client_memory) if has_empty_body => {
                 return self
@@ -199,8 +199,8 @@ impl Operations {
             BodyTransport::Http => None,
         };
         let (mut body_source, has_signed_chunks) = open_body(request, default_checksum_kinds)?;
-        let (destination, encryption) = destination_and_encryption;
-        let put_result = encryption
+        let (destination, write_encryption) = destination_and_encryption;
+        let put_result = write_encryption
             .store(
                 &*self.backend,
                 access_request,
@@ -224,7 +224,7 @@ impl Operations {
         &self,
         request: &S3Request<T>,
         access_request: &AccessRequest,
-        (mut destination, encryption): (WriteDestination, &WriteEncryption),
+        (mut destination, write_encryption): (WriteDestination, &WriteEncryption),
         (client_memory, default_checksum_kinds): (DescriptorMemory, &[ChecksumKind]),
     ) -> S3Result<(PutResult, HeaderMap)> {
         check_empty_payload(request)?;
@@ -247,28 +247,28 @@ impl Operations {
             md5,
             checksum,
             transient_checksum,
-            sdk_algorithm,
+            sdk_checksum_kind,
             ..
         } = expected_digests;
         let stored_checksum_kinds = default_checksum_kinds
             .iter()
             .copied()
-            .chain(sdk_algorithm)
+            .chain(sdk_checksum_kind)
             .collect();
         let expected_checksums = ExpectedChecksums {
             md5,
             checksum,
             transient_checksum,
-            stored_kinds: stored_checksum_kinds,
+            stored_checksum_kinds,
         };
-        let access_key = requester(request)?.access_key;
+        let access_key = extract_requester(request)?.access_key;
         let open_result = self
             .rdma_token_service
             .open_body_from_client_memory(&access_key, &client_memory, expected_checksums)
             .await;
         let mut rdma_source =
             open_result.map_err(|error| to_s3_error(self.count_and_convert_error(error)))?;
-        let put_result = encryption
+        let put_result = write_encryption
             .store(
                 &*self.backend,
                 access_request,
@@ -306,7 +306,7 @@ impl Operations {
             TransportSet,
         ),
     ) -> S3Result<Option<String>> {
-        let access_key = requester(request)?.access_key;
+        let access_key = extract_requester(request)?.access_key;
         let window_bytes = self.backend.direct_read_settings().window_bytes;
         match self
             .rdma_token_service
@@ -364,17 +364,17 @@ impl Operations {
 /// an empty body. Any other hash would wrongly suggest that the signature protects the data sent
 /// over RDMA.
 fn check_empty_payload<T>(request: &S3Request<T>) -> S3Result<()> {
-    let Some(body) = request.extensions.get::<RawBody>() else {
+    let Some(raw_body) = request.extensions.get::<RawBody>() else {
         return Err(to_s3_error(errors::rejection(
             S3ErrorCode::InvalidURI,
             "Couldn't parse the specified URI.",
         )));
     };
-    let payload = body.payload_info();
-    let is_empty_or_unsigned = payload
+    let payload_info = raw_body.payload_info();
+    let is_empty_or_unsigned = payload_info
         .sha256
         .is_none_or(|sha256| sha256 == digest(&SHA256, b"").as_ref());
-    if payload.framing != Framing::Plain || !is_empty_or_unsigned {
+    if payload_info.framing != Framing::Plain || !is_empty_or_unsigned {
         let message = "A request with x-amz-rdma-token must not have a body: send Content-Length: 0 and \
              x-amz-content-sha256: UNSIGNED-PAYLOAD.";
         return Err(to_s3_error(errors::rejection(

@@ -57,7 +57,7 @@ impl NameValidation for AnyBucketName {
 /// The s3s route that handles control requests.
 pub struct RdmaControlRoute {
     backend: Arc<dyn Backend>,
-    rdma_service: Arc<TokenService>,
+    rdma_token_service: Arc<TokenService>,
 }
 
 /// The response to a control request, which never has a body.
@@ -114,7 +114,7 @@ impl S3Route for RdmaControlRoute {
                 Ok(response)
             }
             Err(error) => {
-                count_rdma_error(self.rdma_service.counters(), &error);
+                count_rdma_error(self.rdma_token_service.counters(), &error);
                 Err(to_s3_error(error))
             }
         }
@@ -122,10 +122,10 @@ impl S3Route for RdmaControlRoute {
 }
 
 impl RdmaControlRoute {
-    pub fn new(backend: Arc<dyn Backend>, rdma_service: Arc<TokenService>) -> Self {
+    pub fn new(backend: Arc<dyn Backend>, rdma_token_service: Arc<TokenService>) -> Self {
         Self {
             backend,
-            rdma_service,
+            rdma_token_service,
         }
     }
 
@@ -134,8 +134,7 @@ impl RdmaControlRoute {
         request: &S3Request<Body>,
         requester: &Requester,
     ) -> Result<ControlResponse, Rejection> {
-        let (headers, access_key_id) =
-            (SingleValueHeaders(&request.headers), &*requester.access_key);
+        let (headers, access_key) = (SingleValueHeaders(&request.headers), &*requester.access_key);
         let path = request.uri.path();
         if ![
             CONNECT_PATH,
@@ -172,8 +171,8 @@ impl RdmaControlRoute {
                 let connect_request =
                     Connect::from_headers(&headers).map_err(control_error_to_rejection)?;
                 let connect_response = self
-                    .rdma_service
-                    .connect(access_key_id, &connect_request)
+                    .rdma_token_service
+                    .connect(access_key, &connect_request)
                     .await?;
                 Ok(ControlResponse::new(
                     StatusCode::OK,
@@ -181,16 +180,16 @@ impl RdmaControlRoute {
                 ))
             }
             DISCONNECT_PATH => {
-                self.rdma_service.disconnect(
-                    access_key_id,
+                self.rdma_token_service.disconnect(
+                    access_key,
                     parse_session_id(&headers).map_err(control_error_to_rejection)?,
                 );
                 Ok(ControlResponse::new(StatusCode::NO_CONTENT, Vec::new()))
             }
             CANCEL_PATH => {
                 check_hipobj_protocol(&headers).map_err(control_error_to_rejection)?;
-                self.rdma_service.cancel_transfer(
-                    access_key_id,
+                self.rdma_token_service.cancel_transfer(
+                    access_key,
                     parse_session_id(&headers).map_err(control_error_to_rejection)?,
                 );
                 let response_headers = vec![(PROTOCOL, HIPOBJ_RC_V2.to_owned())];
@@ -218,7 +217,7 @@ impl RdmaControlRoute {
         let prepare_request =
             PrepareRequest::from_headers(headers).map_err(control_error_to_rejection)?;
         let transfer_object = TransferObject::from_prepare(&prepare_request)?;
-        let access_request = transfer_object.access_request(requester, prepare_request.op)?;
+        let access_request = transfer_object.build_access_request(requester, prepare_request.op)?;
         let access_request = authorize_before_body(
             &*self.backend,
             access_request,
@@ -226,7 +225,7 @@ impl RdmaControlRoute {
             transfer_object.version,
         )
         .await?;
-        if let Some(reason) = self.rdma_service.unavailable_reason() {
+        if let Some(reason) = self.rdma_token_service.unavailable_reason() {
             return Err(TransferError::NotSupported(reason).into());
         }
         match (prepare_request.op, transfer_object.upload_id_and_part) {
@@ -259,7 +258,7 @@ impl RdmaControlRoute {
             (TransferDirection::Put, None) => {}
         }
         let prepare_response = self
-            .rdma_service
+            .rdma_token_service
             .prepare_transfer(&requester.access_key, prepare_request)
             .await?;
         Ok(ControlResponse::new(
@@ -276,12 +275,12 @@ impl RdmaControlRoute {
         let ready_request =
             ReadyRequest::from_headers(headers).map_err(control_error_to_rejection)?;
         let mut transfer = self
-            .rdma_service
+            .rdma_token_service
             .take_and_connect_transfer(&requester.access_key, &ready_request)
             .await?;
         let transfer_object = TransferObject::from_prepare(transfer.prepare_request())?;
         let access_request =
-            transfer_object.access_request(requester, transfer.prepare_request().op)?;
+            transfer_object.build_access_request(requester, transfer.prepare_request().op)?;
         let (transfer_headers, etag) = match transfer.prepare_request().op {
             TransferDirection::Get => {
                 self.transfer_to_client(&access_request, &transfer_object, &transfer)
@@ -336,7 +335,7 @@ impl RdmaControlRoute {
         )
         .await?;
         transfer.write_to_client(&mut *object.body, bytes).await?;
-        let counters = self.rdma_service.counters();
+        let counters = self.rdma_token_service.counters();
         counters.gets.fetch_add(1, Ordering::Relaxed);
         let etag = format!("\"{}\"", object.manifest.etag);
         Ok((
@@ -381,7 +380,7 @@ impl RdmaControlRoute {
         };
         let mut body_source = transfer
             .receive_body(ExpectedChecksums {
-                stored_kinds: vec![checksum_kind],
+                stored_checksum_kinds: vec![checksum_kind],
                 ..ExpectedChecksums::default()
             })
             .await?;
@@ -394,7 +393,7 @@ impl RdmaControlRoute {
             )
             .await;
         let put_result = put_result.map_err(|error| body_source.take_rejection(error))?;
-        let counters = self.rdma_service.counters();
+        let counters = self.rdma_token_service.counters();
         counters.puts.fetch_add(1, Ordering::Relaxed);
         let etag = format!("\"{}\"", put_result.summary.etag);
         Ok((
@@ -507,7 +506,7 @@ impl TransferObject {
         })
     }
 
-    fn access_request(
+    fn build_access_request(
         &self,
         requester: &Requester,
         direction: TransferDirection,
@@ -520,14 +519,14 @@ impl TransferObject {
         let actions =
             actions::for_operation(operation_name, self.version.is_some()).unwrap_or_default();
         let access_request = requester.access_request(parse_bucket_name(&self.bucket)?, None);
-        let condition_values = [
+        let condition_key_values = [
             condition_keys::from_operation(operation_name),
             condition_keys::from_version_id(self.raw_version_id.as_deref()),
         ]
         .concat();
         Ok(access_request
             .for_actions(actions, Some(self.key.as_str()))
-            .with_condition_keys(condition_values))
+            .with_condition_keys(condition_key_values))
     }
 }
 

@@ -1,7 +1,7 @@
 //! Handlers for GetObject and HeadObject.
 
 use super::encryption::to_header_map;
-use super::operations::{Operations, access_request, header};
+use super::operations::{Operations, extract_access_request, header};
 use super::rdma_body::{BodyTransport, requested_body_transport};
 use super::translate;
 use crate::body::expected::to_header_value;
@@ -74,8 +74,9 @@ impl Operations {
         &self,
         request: S3Request<GetObjectInput>,
     ) -> S3Result<S3Response<GetObjectOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
-        let response_header_overrides = parse_header_overrides(&request.uri, access.requester())?;
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
+        let response_header_overrides =
+            parse_header_overrides(&request.uri, access_request.requester())?;
         let input = &request.input;
         let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
         let conditions = translate::parse_read_conditions(
@@ -84,7 +85,7 @@ impl Operations {
             input.if_modified_since.clone(),
             input.if_unmodified_since.clone(),
         );
-        let customer_key = self.customer_key_for_read(&request)?;
+        let customer_key = self.parse_object_customer_key(&request)?;
         let requested_version_id = input.version_id.as_ref();
         let read_request = build_read_request(
             &request,
@@ -97,7 +98,7 @@ impl Operations {
         let requested_transport = requested_body_transport(canonical_headers(&request))?;
         let (requested_range, object) = object_or_not_modified(
             read_request
-                .get(&*self.backend, &access, &key)
+                .get(&*self.backend, &access_request, &key)
                 .await
                 .map_err(to_s3_error)?,
         )?;
@@ -106,16 +107,16 @@ impl Operations {
             attributes,
             version_id,
             part_count,
-            range,
+            range: resolved_range,
             transports,
             mut body,
         } = object;
         let header_inputs = ObjectHeaderInputs {
             manifest: &manifest,
-            attributes: &access.visible_attributes(&self.backend.config(), &attributes),
+            attributes: &access_request.visible_attributes(&self.backend.config(), &attributes),
             version_id,
             part_count: input.part_number.and(part_count),
-            range: range_for_content_range(requested_range, range, manifest.size),
+            range: range_for_content_range(requested_range, resolved_range, manifest.size),
             include_checksums: input.checksum_mode.is_some(),
             header_overrides: &response_header_overrides,
             customer_key: read_request.customer_key.as_ref(),
@@ -123,7 +124,7 @@ impl Operations {
         let mut headers = header_inputs.build_headers();
         if header_inputs.include_checksums && matches!(requested_range, ReadRange::Part(_)) {
             headers.extend(
-                self.part_checksum_headers(&access, &key, &header_inputs)
+                self.part_checksum_headers(&access_request, &key, &header_inputs)
                     .await?,
             );
         }
@@ -131,7 +132,7 @@ impl Operations {
             LifecycleObject::new(&input.key, manifest.size, &attributes, manifest.modified_ms);
         self.add_expiration_header(
             &mut headers,
-            &access,
+            &access_request,
             read_request.version,
             &lifecycle_object,
         );
@@ -147,7 +148,7 @@ impl Operations {
                 let rdma_delivery_args = (
                     &mut headers,
                     content_range.is_some(),
-                    range.1 - range.0,
+                    resolved_range.1 - resolved_range.0,
                     transports,
                 );
                 let decline_reason = Box::pin(self.deliver_by_rdma(
@@ -166,7 +167,7 @@ impl Operations {
         if let Some(reason) = decline_reason {
             self.fall_back_to_http(&request, &mut headers, reason)?;
         }
-        let has_empty_body = was_delivered_by_rdma || range.0 == range.1;
+        let has_empty_body = was_delivered_by_rdma || resolved_range.0 == resolved_range.1;
         let body_stream = if has_empty_body {
             StreamingBlob::from(Body::empty())
         } else {
@@ -184,8 +185,9 @@ impl Operations {
         &self,
         request: S3Request<HeadObjectInput>,
     ) -> S3Result<S3Response<HeadObjectOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
-        let response_header_overrides = parse_header_overrides(&request.uri, access.requester())?;
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
+        let response_header_overrides =
+            parse_header_overrides(&request.uri, access_request.requester())?;
         let input = &request.input;
         let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
         let conditions = translate::parse_read_conditions(
@@ -194,7 +196,7 @@ impl Operations {
             input.if_modified_since.clone(),
             input.if_unmodified_since.clone(),
         );
-        let customer_key = self.customer_key_for_read(&request)?;
+        let customer_key = self.parse_object_customer_key(&request)?;
         let requested_version_id = input.version_id.as_ref();
         let read_request = build_read_request(
             &request,
@@ -210,7 +212,7 @@ impl Operations {
         };
         let (requested_range, object) = object_or_not_modified(
             read_request
-                .head(&*self.backend, &access, &key)
+                .head(&*self.backend, &access_request, &key)
                 .await
                 .map_err(to_s3_error)?,
         )?;
@@ -236,7 +238,7 @@ impl Operations {
         let range = range_for_content_range(requested_range, resolved_range, manifest.size);
         let header_inputs = ObjectHeaderInputs {
             manifest: &manifest,
-            attributes: &access.visible_attributes(&self.backend.config(), &attributes),
+            attributes: &access_request.visible_attributes(&self.backend.config(), &attributes),
             version_id,
             part_count: input.part_number.and(part_count),
             range,
@@ -248,7 +250,7 @@ impl Operations {
         let mut headers = header_inputs.build_headers();
         if header_inputs.include_checksums && matches!(requested_range, ReadRange::Part(_)) {
             headers.extend(
-                self.part_checksum_headers(&access, &key, &header_inputs)
+                self.part_checksum_headers(&access_request, &key, &header_inputs)
                     .await?,
             );
         }
@@ -256,7 +258,7 @@ impl Operations {
             LifecycleObject::new(&input.key, manifest.size, &attributes, manifest.modified_ms);
         self.add_expiration_header(
             &mut headers,
-            &access,
+            &access_request,
             read_request.version,
             &lifecycle_object,
         );

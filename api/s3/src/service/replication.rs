@@ -1,7 +1,7 @@
 //! Handlers for a bucket's replication configuration. In this file, a replica is the copy of an
 //! object that replication writes to the destination bucket.
 
-use super::operations::{Operations, access_request};
+use super::operations::{Operations, extract_access_request};
 use super::settings::{malformed_xml, parse_document, serialize_document};
 use crate::errors::{Rejection, custom_rejection, to_s3_error};
 use hyper::http::Extensions;
@@ -36,11 +36,11 @@ impl Operations {
     pub(super) async fn checked_replica_identity(
         &self,
         extensions: &Extensions,
-        access: &AccessRequest,
+        access_request: &AccessRequest,
     ) -> S3Result<Option<ReplicaIdentity>> {
         let replica_identity = extensions.get::<ReplicaIdentity>().cloned();
         if replica_identity.is_some() {
-            ReplicaIdentity::check_bucket_accepts_replicas(&*self.backend, access)
+            ReplicaIdentity::check_bucket_accepts_replicas(&*self.backend, access_request)
                 .await
                 .map_err(to_s3_error)?;
         }
@@ -51,8 +51,8 @@ impl Operations {
         &self,
         request: S3Request<GetBucketReplicationInput>,
     ) -> S3Result<S3Response<GetBucketReplicationOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
-        let settings = buckets::authorized_settings(&*self.backend, &access)
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
+        let settings = buckets::authorized_settings(&*self.backend, &access_request)
             .await
             .map_err(to_s3_error)?;
         let replication_config = ReplicationConfig::from_settings(&settings).ok_or_else(|| {
@@ -74,8 +74,8 @@ impl Operations {
         &self,
         request: S3Request<PutBucketReplicationInput>,
     ) -> S3Result<S3Response<PutBucketReplicationOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
-        self.set_replication(&access, request.input.replication_configuration)
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
+        self.set_replication(&access_request, request.input.replication_configuration)
             .await
             .map_err(to_s3_error)?;
         Ok(S3Response::new(PutBucketReplicationOutput::default()))
@@ -83,7 +83,7 @@ impl Operations {
 
     async fn set_replication(
         &self,
-        access: &AccessRequest,
+        access_request: &AccessRequest,
         mut configuration: ReplicationConfiguration,
     ) -> Result<(), Rejection> {
         let feature_level = self.backend.feature_level();
@@ -95,7 +95,7 @@ impl Operations {
             .into());
         }
         let (destination, rules) = parse_configuration(&mut configuration)?;
-        let bucket = buckets::find(&*self.backend, access).await?;
+        let bucket = buckets::authorized_bucket(&*self.backend, access_request).await?;
         let cluster_config = self.backend.config();
         let settings = cluster_config.bucket_settings(bucket.id);
         if settings.versioning != Versioning::Enabled {
@@ -103,7 +103,7 @@ impl Operations {
                 "Versioning must be 'Enabled' on the bucket to apply a replication configuration",
             ));
         }
-        let (requester, destination_arn) = (access.requester(), destination.arn());
+        let (requester, destination_arn) = (access_request.requester(), destination.arn());
         if requester
             .authorize_key_or_remote_use(&cluster_config, USE_REMOTE_ACTION, &destination_arn)
             .is_err()
@@ -113,7 +113,7 @@ impl Operations {
             );
             return Err(Rejection::new("AccessDenied", message));
         }
-        let Some(destination_checker) = self.backend.replication_destination_check() else {
+        let Some(destination_checker) = self.backend.replication_destination_validator() else {
             let message = "Replication is not enabled on this gateway.";
             return Err(Rejection::new("NotImplemented", message));
         };
@@ -128,7 +128,7 @@ impl Operations {
         );
         Ok(buckets::change_settings(
             &*self.backend,
-            access,
+            access_request,
             new_replication_config.to_bucket_change(),
         )
         .await?)
@@ -138,8 +138,8 @@ impl Operations {
         &self,
         request: S3Request<DeleteBucketReplicationInput>,
     ) -> S3Result<S3Response<DeleteBucketReplicationOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
-        self.remove_setting(&access, DOCUMENT_NAME).await?;
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
+        self.remove_setting(&access_request, DOCUMENT_NAME).await?;
         Ok(S3Response::new(DeleteBucketReplicationOutput::default()))
     }
 }
@@ -231,7 +231,7 @@ fn parse_rule(rule_dto: &ReplicationRule) -> Result<Rule, Rejection> {
     let delete_marker_status = rule_dto
         .delete_marker_replication
         .as_ref()
-        .and_then(|markers| markers.status.as_ref());
+        .and_then(|delete_marker_replication| delete_marker_replication.status.as_ref());
     let replicates_delete_markers = match delete_marker_status {
         Some(status) => parse_is_enabled(status.as_str())?,
         // A rule without a `Filter` uses S3's original (V1) schema, in which delete markers are
@@ -309,8 +309,8 @@ fn parse_prefix_and_tags(
         )));
     }
     let to_pair = |tag: &dto::Tag| {
-        let (name, value) = (tag.key.clone(), tag.value.clone());
-        (name.unwrap_or_default(), value.unwrap_or_default())
+        let (key, value) = (tag.key.clone(), tag.value.clone());
+        (key.unwrap_or_default(), value.unwrap_or_default())
     };
     let tags: Vec<_> = tags.iter().map(to_pair).collect();
     attributes::check_tags(&tags, attributes::OBJECT_TAGS_MAX)?;

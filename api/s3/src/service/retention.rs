@@ -1,7 +1,7 @@
 //! Handlers for Object Lock: a bucket's lock configuration, and each object version's retention and
 //! legal hold.
 
-use super::operations::{Operations, access_request};
+use super::operations::{Operations, extract_access_request};
 use super::translate;
 use crate::body::expected::checksum_headers;
 use crate::errors::{self, Rejection, custom_rejection, to_s3_error};
@@ -32,8 +32,8 @@ impl Operations {
         &self,
         request: S3Request<GetObjectLockConfigurationInput>,
     ) -> S3Result<S3Response<GetObjectLockConfigurationOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
-        let settings = buckets::authorized_settings(&*self.backend, &access)
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
+        let settings = buckets::authorized_settings(&*self.backend, &access_request)
             .await
             .map_err(to_s3_error)?;
         let object_lock = settings.object_lock.ok_or_else(|| {
@@ -57,13 +57,13 @@ impl Operations {
         &self,
         request: S3Request<PutObjectLockConfigurationInput>,
     ) -> S3Result<S3Response<PutObjectLockConfigurationOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
         let object_lock =
             parse_object_lock(request.input.object_lock_configuration.unwrap_or_default())
                 .map_err(to_s3_error)?;
         buckets::change_settings(
             &*self.backend,
-            &access,
+            &access_request,
             BucketChange::ObjectLock(object_lock),
         )
         .await
@@ -75,10 +75,10 @@ impl Operations {
         &self,
         request: S3Request<GetObjectRetentionInput>,
     ) -> S3Result<S3Response<GetObjectRetentionOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
         let (key, raw_version_id) = (&request.input.key, request.input.version_id.as_deref());
         let retention = self
-            .load_lock_attributes(&access, key, raw_version_id)
+            .load_lock_attributes(&access_request, key, raw_version_id)
             .await?
             .retention
             .ok_or_else(|| to_s3_error(no_lock_configuration_error()))?;
@@ -95,10 +95,10 @@ impl Operations {
         &self,
         request: S3Request<PutObjectRetentionInput>,
     ) -> S3Result<S3Response<PutObjectRetentionOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
+        let access = extract_access_request(&request, &request.input.bucket)?;
         let input = request.input;
         let retention_result = parse_retention(input.retention.unwrap_or_default());
-        let access_with_condition_keys = match &retention_result {
+        let access_request = match &retention_result {
             Ok(Some(Retention { mode, until_ms })) => {
                 let (mode, retain_until) = (
                     attributes::retention_mode_name(*mode),
@@ -112,7 +112,7 @@ impl Operations {
             }
             _ => access,
         };
-        retention::require_object_lock(&*self.backend, &access_with_condition_keys)
+        retention::require_object_lock(&*self.backend, &access_request)
             .await
             .map_err(to_s3_error)?;
         let new_retention = retention_result.map_err(to_s3_error)?;
@@ -122,7 +122,7 @@ impl Operations {
             translate::parse_version_id(input.version_id.as_deref()).map_err(to_s3_error)?;
         retention::set_retention(
             &*self.backend,
-            &access_with_condition_keys,
+            &access_request,
             &key,
             version,
             new_retention,
@@ -137,10 +137,10 @@ impl Operations {
         &self,
         request: S3Request<GetObjectLegalHoldInput>,
     ) -> S3Result<S3Response<GetObjectLegalHoldOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
         let (key, raw_version_id) = (&request.input.key, request.input.version_id.as_deref());
         let version_attributes = self
-            .load_lock_attributes(&access, key, raw_version_id)
+            .load_lock_attributes(&access_request, key, raw_version_id)
             .await?;
         if !version_attributes.legal_hold && !version_attributes.hold_was_set {
             return Err(to_s3_error(no_lock_configuration_error()));
@@ -158,15 +158,14 @@ impl Operations {
         &self,
         request: S3Request<PutObjectLegalHoldInput>,
     ) -> S3Result<S3Response<PutObjectLegalHoldOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
+        let access = extract_access_request(&request, &request.input.bucket)?;
         let input = request.input;
         let status = input.legal_hold.and_then(|hold| hold.status);
         let status_text = status.as_ref().map(ObjectLockLegalHoldStatus::as_str);
-        let access_with_condition_keys =
-            access.with_condition_keys(condition_keys::from_headers(|name| {
-                status_text.filter(|_| name == attributes::LEGAL_HOLD_HEADER)
-            }));
-        retention::require_object_lock(&*self.backend, &access_with_condition_keys)
+        let access_request = access.with_condition_keys(condition_keys::from_headers(|name| {
+            status_text.filter(|_| name == attributes::LEGAL_HOLD_HEADER)
+        }));
+        retention::require_object_lock(&*self.backend, &access_request)
             .await
             .map_err(to_s3_error)?;
         let is_hold_on =
@@ -176,15 +175,9 @@ impl Operations {
         let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
         let version =
             translate::parse_version_id(input.version_id.as_deref()).map_err(to_s3_error)?;
-        amend::change_attributes(
-            &*self.backend,
-            &access_with_condition_keys,
-            &key,
-            version,
-            change,
-        )
-        .await
-        .map_err(to_s3_error)?;
+        amend::change_attributes(&*self.backend, &access_request, &key, version, change)
+            .await
+            .map_err(to_s3_error)?;
         Ok(S3Response::new(PutObjectLegalHoldOutput::default()))
     }
 

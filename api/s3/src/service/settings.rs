@@ -6,7 +6,7 @@
 //! the server. Reading an unset setting returns the same response as AWS S3, because bucket
 //! management tools query every setting.
 
-use super::operations::{Operations, access_request};
+use super::operations::{Operations, extract_access_request};
 use crate::errors::{self, Rejection, custom_rejection, to_s3_error};
 use s3s::dto::{
     AccelerateConfiguration, BucketAccelerateStatus, GetBucketAccelerateConfigurationInput,
@@ -126,8 +126,10 @@ impl Operations {
         &self,
         request: S3Request<GetBucketAccelerateConfigurationInput>,
     ) -> S3Result<S3Response<GetBucketAccelerateConfigurationOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
-        let stored_xml = self.get_setting(&access, ACCELERATE_SETTING).await?;
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
+        let stored_xml = self
+            .get_setting(&access_request, ACCELERATE_SETTING)
+            .await?;
         let configuration = stored_xml
             .map(|text| parse_document::<AccelerateConfiguration>(&text))
             .transpose()
@@ -143,7 +145,7 @@ impl Operations {
         &self,
         request: S3Request<PutBucketAccelerateConfigurationInput>,
     ) -> S3Result<S3Response<PutBucketAccelerateConfigurationOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
         let configuration = request.input.accelerate_configuration;
         match configuration
             .status
@@ -165,7 +167,7 @@ impl Operations {
             }
         }
         self.set_setting(
-            &access,
+            &access_request,
             ACCELERATE_SETTING,
             serialize_document(&configuration).map_err(to_s3_error)?,
         )
@@ -179,8 +181,8 @@ impl Operations {
         &self,
         request: S3Request<GetBucketRequestPaymentInput>,
     ) -> S3Result<S3Response<GetBucketRequestPaymentOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
-        let payer = match self.get_setting(&access, PAYMENT_SETTING).await? {
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
+        let payer = match self.get_setting(&access_request, PAYMENT_SETTING).await? {
             Some(text) => {
                 parse_document::<RequestPaymentConfiguration>(&text)
                     .map_err(to_s3_error)?
@@ -198,7 +200,7 @@ impl Operations {
         &self,
         request: S3Request<PutBucketRequestPaymentInput>,
     ) -> S3Result<S3Response<PutBucketRequestPaymentOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
         let configuration = request.input.request_payment_configuration;
         if ![Payer::BUCKET_OWNER, Payer::REQUESTER].contains(&configuration.payer.as_str()) {
             return Err(to_s3_error(malformed_xml(
@@ -206,7 +208,7 @@ impl Operations {
             )));
         }
         self.set_setting(
-            &access,
+            &access_request,
             PAYMENT_SETTING,
             serialize_document(&configuration).map_err(to_s3_error)?,
         )

@@ -1,6 +1,6 @@
 //! Handlers for object and bucket tagging.
 
-use super::operations::{Operations, access_request};
+use super::operations::{Operations, extract_access_request};
 use super::settings::{parse_document, serialize_document};
 use super::translate;
 use crate::errors::{self, Rejection, to_s3_error};
@@ -27,13 +27,19 @@ impl Operations {
         &self,
         request: S3Request<GetObjectTaggingInput>,
     ) -> S3Result<S3Response<GetObjectTaggingOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
         let key = translate::parse_key(&request.input.key).map_err(to_s3_error)?;
         let version = translate::parse_version_id(request.input.version_id.as_deref())
             .map_err(to_s3_error)?;
-        let object = open(&*self.backend, &access, &key, version, ReadRange::Head)
-            .await
-            .map_err(to_s3_error)?;
+        let object = open(
+            &*self.backend,
+            &access_request,
+            &key,
+            version,
+            ReadRange::Head,
+        )
+        .await
+        .map_err(to_s3_error)?;
         let to_tag_dto = |(name, value)| Tag {
             key: Some(name),
             value: Some(value),
@@ -48,7 +54,7 @@ impl Operations {
         &self,
         request: S3Request<PutObjectTaggingInput>,
     ) -> S3Result<S3Response<PutObjectTaggingOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
+        let access = extract_access_request(&request, &request.input.bucket)?;
         let input = request.input;
         let tags = parse_tags(input.tagging, OBJECT_TAGS_MAX).map_err(to_s3_error)?;
         let access_request =
@@ -68,10 +74,15 @@ impl Operations {
         &self,
         request: S3Request<DeleteObjectTaggingInput>,
     ) -> S3Result<S3Response<DeleteObjectTaggingOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
         let input = request.input;
         let version_id = self
-            .set_object_tags(&access, &input.key, input.version_id.as_deref(), Vec::new())
+            .set_object_tags(
+                &access_request,
+                &input.key,
+                input.version_id.as_deref(),
+                Vec::new(),
+            )
             .await?;
         Ok(S3Response::new(DeleteObjectTaggingOutput { version_id }))
     }
@@ -100,8 +111,8 @@ impl Operations {
         &self,
         request: S3Request<GetBucketTaggingInput>,
     ) -> S3Result<S3Response<GetBucketTaggingOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
-        let settings = buckets::authorized_settings(&*self.backend, &access)
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
+        let settings = buckets::authorized_settings(&*self.backend, &access_request)
             .await
             .map_err(to_s3_error)?;
         let tags_xml = settings.documents.get(TAGGING_SETTING).ok_or_else(|| {
@@ -118,9 +129,9 @@ impl Operations {
         &self,
         request: S3Request<PutBucketTaggingInput>,
     ) -> S3Result<S3Response<PutBucketTaggingOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
         let tags_xml = serialize_bucket_tags(request.input.tagging).map_err(to_s3_error)?;
-        self.store_bucket_tags(&access, tags_xml).await?;
+        self.store_bucket_tags(&access_request, tags_xml).await?;
         Ok(S3Response::new(PutBucketTaggingOutput::default()))
     }
 
@@ -128,8 +139,8 @@ impl Operations {
         &self,
         request: S3Request<DeleteBucketTaggingInput>,
     ) -> S3Result<S3Response<DeleteBucketTaggingOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
-        self.store_bucket_tags(&access, None).await?;
+        let access_request = extract_access_request(&request, &request.input.bucket)?;
+        self.store_bucket_tags(&access_request, None).await?;
         Ok(S3Response::new(DeleteBucketTaggingOutput::default()))
     }
 

@@ -372,7 +372,7 @@ pub fn parse_upload_checksum(
 mod tests {
     use super::*;
 
-    fn condition(text: &str) -> ETagCondition {
+    fn parse_condition_header(text: &str) -> ETagCondition {
         ETagCondition::parse_http_header(text.as_bytes()).unwrap()
     }
 
@@ -384,11 +384,11 @@ mod tests {
             Precondition::None
         );
         assert_eq!(
-            parse_write_precondition(None, Some(&condition("*"))).unwrap(),
+            parse_write_precondition(None, Some(&parse_condition_header("*"))).unwrap(),
             Precondition::Absent
         );
         assert_eq!(
-            parse_write_precondition(Some(&condition("*")), None).unwrap(),
+            parse_write_precondition(Some(&parse_condition_header("*")), None).unwrap(),
             Precondition::Present
         );
         let single_etag_precondition = Precondition::Match(vec![ETag {
@@ -396,11 +396,11 @@ mod tests {
             parts: None,
         }]);
         assert_eq!(
-            parse_write_precondition(Some(&condition(&etag)), None).unwrap(),
+            parse_write_precondition(Some(&parse_condition_header(&etag)), None).unwrap(),
             single_etag_precondition
         );
         assert_eq!(
-            parse_write_precondition(Some(&condition("\"other\"")), None).unwrap(),
+            parse_write_precondition(Some(&parse_condition_header("\"other\"")), None).unwrap(),
             Precondition::Match(vec![])
         );
         let etag_list_header = format!("{etag}, \"other\", W/\"{}-2\"", "cd".repeat(16));
@@ -415,12 +415,19 @@ mod tests {
             },
         ];
         assert_eq!(
-            parse_write_precondition(Some(&condition(&etag_list_header)), None).unwrap(),
+            parse_write_precondition(Some(&parse_condition_header(&etag_list_header)), None)
+                .unwrap(),
             Precondition::Match(listed_etags.to_vec()),
             "every valid ETag in a list must be parsed"
         );
-        assert!(parse_write_precondition(None, Some(&condition(&etag))).is_err());
-        assert!(parse_write_precondition(Some(&condition("*")), Some(&condition("*"))).is_err());
+        assert!(parse_write_precondition(None, Some(&parse_condition_header(&etag))).is_err());
+        assert!(
+            parse_write_precondition(
+                Some(&parse_condition_header("*")),
+                Some(&parse_condition_header("*"))
+            )
+            .is_err()
+        );
     }
 
     #[test]

@@ -2,14 +2,14 @@
 
 use super::encryption::to_header_map;
 use super::objects::parse_copy_source;
-use super::operations::{Operations, access_request, request_url};
+use super::operations::{Operations, extract_access_request, request_url};
 use super::translate::{
     self, ChecksumFields, algorithm_to_dto, checksum_type_to_dto, etag_to_dto,
     parse_upload_checksum, timestamp_to_dto,
 };
 use crate::body::expected::{ExpectedDigests, reject_transient_checksums};
 use crate::errors::{self, to_s3_error};
-use crate::request::headers::stored_headers;
+use crate::request::headers::extract_stored_headers;
 use crate::request::normalize::canonical_headers;
 use crate::response::headers;
 use crate::response::xml::EarlyResponse;
@@ -45,9 +45,9 @@ impl Operations {
         &self,
         request: S3Request<CreateMultipartUploadInput>,
     ) -> S3Result<S3Response<CreateMultipartUploadOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
+        let access = extract_access_request(&request, &request.input.bucket)?;
         let mut object_headers =
-            stored_headers(canonical_headers(&request)).map_err(to_s3_error)?;
+            extract_stored_headers(canonical_headers(&request)).map_err(to_s3_error)?;
         reject_transient_checksums(&request.headers).map_err(to_s3_error)?;
         retention::validate_lock_headers(&*self.backend, &access, &object_headers)
             .await
@@ -55,7 +55,7 @@ impl Operations {
         self.add_acl_to_stored_headers(&access, canonical_headers(&request), &mut object_headers)
             .await?;
         let requested_encryption =
-            self.requested_encryption(&request.extensions, canonical_headers(&request))?;
+            self.parse_requested_encryption(&request.extensions, canonical_headers(&request))?;
         let encryption = WriteEncryption::new(&*self.backend, &access, requested_encryption)
             .await
             .map_err(to_s3_error)?;
@@ -105,7 +105,7 @@ impl Operations {
         &self,
         request: S3Request<UploadPartInput>,
     ) -> S3Result<S3Response<UploadPartOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
+        let access = extract_access_request(&request, &request.input.bucket)?;
         let key = translate::parse_key(&request.input.key).map_err(to_s3_error)?;
         let upload_id =
             translate::parse_upload_id(&request.input.upload_id).map_err(to_s3_error)?;
@@ -117,7 +117,7 @@ impl Operations {
             .kind();
         let checksum_kind = upload::part_checksum_kind(&upload_view, requested_checksum_kind)
             .map_err(to_s3_error)?;
-        let customer_key = self.customer_key_for_read(&request)?;
+        let customer_key = self.parse_object_customer_key(&request)?;
         let encryption =
             WriteEncryption::for_part(&*self.backend, &access, &upload_view.headers, customer_key)
                 .await
@@ -165,7 +165,7 @@ impl Operations {
         &self,
         request: S3Request<UploadPartCopyInput>,
     ) -> S3Result<S3Response<UploadPartCopyOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
+        let access = extract_access_request(&request, &request.input.bucket)?;
         reject_transient_checksums(&request.headers).map_err(to_s3_error)?;
         let input = &request.input;
         let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
@@ -195,7 +195,7 @@ impl Operations {
         };
         let upload_view = self.find_upload(&access, &key, upload_id).await?;
         let checksum_kind = upload::part_checksum_kind(&upload_view, None).map_err(to_s3_error)?;
-        let destination_customer_key = self.customer_key_for_read(&request)?;
+        let destination_customer_key = self.parse_object_customer_key(&request)?;
         let encryption = WriteEncryption::for_part(
             &*self.backend,
             &access,
@@ -256,7 +256,7 @@ impl Operations {
         &self,
         request: S3Request<CompleteMultipartUploadInput>,
     ) -> S3Result<S3Response<CompleteMultipartUploadOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
+        let access = extract_access_request(&request, &request.input.bucket)?;
         let object_url = request_url(&request);
         let input = request.input;
         let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
@@ -350,7 +350,7 @@ impl Operations {
         &self,
         request: S3Request<AbortMultipartUploadInput>,
     ) -> S3Result<S3Response<AbortMultipartUploadOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
+        let access = extract_access_request(&request, &request.input.bucket)?;
         let key = translate::parse_key(&request.input.key).map_err(to_s3_error)?;
         let upload_id =
             translate::parse_upload_id(&request.input.upload_id).map_err(to_s3_error)?;

@@ -1,7 +1,7 @@
 //! Handlers for bucket versioning and ListObjectVersions.
 
 use super::listings::{KeyEncoding, clone_if_non_empty, none_if_empty};
-use super::operations::{Operations, access_request};
+use super::operations::{Operations, extract_access_request};
 use super::translate::{self, algorithm_to_dto, etag_to_dto, timestamp_to_dto};
 use crate::errors::{self, to_s3_error};
 use crate::response::xml::VersionOrder;
@@ -27,7 +27,7 @@ impl Operations {
         &self,
         request: S3Request<GetBucketVersioningInput>,
     ) -> S3Result<S3Response<GetBucketVersioningOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
+        let access = extract_access_request(&request, &request.input.bucket)?;
         let settings = buckets::authorized_settings(&*self.backend, &access)
             .await
             .map_err(to_s3_error)?;
@@ -54,7 +54,7 @@ impl Operations {
         &self,
         request: S3Request<PutBucketVersioningInput>,
     ) -> S3Result<S3Response<PutBucketVersioningOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
+        let access = extract_access_request(&request, &request.input.bucket)?;
         let configuration = request.input.versioning_configuration;
         if configuration
             .mfa_delete
@@ -106,7 +106,7 @@ impl Operations {
         &self,
         request: S3Request<ListObjectVersionsInput>,
     ) -> S3Result<S3Response<ListObjectVersionsOutput>> {
-        let access = access_request(&request, &request.input.bucket)?;
+        let access = extract_access_request(&request, &request.input.bucket)?;
         if request.headers.contains_key(listing::IMPORT_HEADER) {
             listing::check_import_source(&*self.backend, &access)
                 .await
@@ -162,12 +162,12 @@ impl Operations {
                 VersionListEntry::CommonPrefix(prefix) => (prefix, None),
             });
         let next_page_start = next_page_start.map(|(key, id)| (key_encoding.encode(key), id));
-        let delete_marker_flag = |entry: &VersionListEntry| match entry {
+        let is_delete_marker = |entry: &VersionListEntry| match entry {
             VersionListEntry::Version(entry) => Some(entry.attributes.is_marker),
             VersionListEntry::CommonPrefix(_) => None,
         };
         let version_order =
-            VersionOrder(page.entries.iter().filter_map(delete_marker_flag).collect());
+            VersionOrder(page.entries.iter().filter_map(is_delete_marker).collect());
         let (mut versions, mut delete_markers, mut common_prefixes) =
             (Vec::new(), Vec::new(), Vec::new());
         for entry in page.entries {

@@ -2,7 +2,7 @@
 //! global time (`World::now_ns`).
 
 use super::gate::real_syscall;
-use super::threads::is_active;
+use super::threads::is_simulation_active;
 use super::world::{Clock, borrow_world};
 
 /// Wall-clock time at which the simulation starts: 1 January 2026.
@@ -25,7 +25,7 @@ unsafe extern "C" fn clock_gettime(
     clock_id: libc::clockid_t,
     out_time: *mut libc::timespec,
 ) -> i32 {
-    if !is_active() {
+    if !is_simulation_active() {
         return real_syscall(
             libc::SYS_clock_gettime,
             [clock_id as usize, out_time.addr(), 0, 0, 0, 0],

@@ -133,11 +133,11 @@ impl DescriptorTable {
 
     /// Returns the file ids of all open stream sockets.
     pub fn stream_ids(&self) -> Vec<usize> {
-        let streams = self
+        let stream_files = self
             .files
             .iter()
             .filter(|(_, file)| matches!(file.kind, FileKind::Stream(_)));
-        streams.map(|(id, _)| *id).collect()
+        stream_files.map(|(id, _)| *id).collect()
     }
 
     /// Returns the descriptors held by a machine's processes.
@@ -184,7 +184,7 @@ impl World {
 
     fn epoll_set_mut(&mut self, file_id: usize) -> Option<&mut EpollSet> {
         match &mut self.descriptors.files.get_mut(&file_id)?.kind {
-            FileKind::Epoll(set) => Some(set),
+            FileKind::Epoll(epoll) => Some(epoll),
             _ => None,
         }
     }
@@ -261,7 +261,7 @@ impl World {
     }
 
     /// Returns up to `max_events` ready events, or `None` if `epoll_file_id` is not an epoll instance.
-    pub fn collect_events(
+    pub fn collect_epoll_events(
         &mut self,
         epoll_file_id: usize,
         max_events: usize,
@@ -278,11 +278,11 @@ impl World {
             interest.is_in_ready_list = false;
             let (file_id, event_mask, user_data) =
                 (interest.file_id, interest.event_mask, interest.user_data);
-            let requested_events = event_mask | (libc::EPOLLERR | libc::EPOLLHUP) as u32;
-            let active_events = self.ready_event_mask(file_id) & requested_events;
-            if active_events != 0 {
+            let requested_event_mask = event_mask | (libc::EPOLLERR | libc::EPOLLHUP) as u32;
+            let active_event_mask = self.ready_event_mask(file_id) & requested_event_mask;
+            if active_event_mask != 0 {
                 ready_events.push(libc::epoll_event {
-                    events: active_events,
+                    events: active_event_mask,
                     u64: user_data,
                 });
                 if event_mask & libc::EPOLLET as u32 == 0 {
@@ -324,7 +324,7 @@ impl World {
         let Some(file) = self.descriptors.files.get(&file_id) else {
             return 0;
         };
-        let events = match &file.kind {
+        let event_mask = match &file.kind {
             FileKind::EventFd(0) => libc::EPOLLOUT,
             FileKind::File { .. } | FileKind::EventFd(_) => libc::EPOLLIN | libc::EPOLLOUT,
             FileKind::Epoll(_) => 0,
@@ -346,6 +346,6 @@ impl World {
                 stream.ready_event_mask(peer_unread_bytes)
             }
         };
-        events as u32
+        event_mask as u32
     }
 }

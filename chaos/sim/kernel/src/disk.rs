@@ -149,7 +149,7 @@ impl Disks {
             .split('/')
             .filter(|name| !name.is_empty() && *name != ".")
             .peekable();
-        let mut last_entry = ResolvedPath {
+        let mut resolved_path = ResolvedPath {
             dir_inode,
             name: "",
             inode_number: Some(dir_inode),
@@ -159,7 +159,7 @@ impl Disks {
                 ".." => Some(self.inode_mut(dir_inode)?.parent_dir_inode),
                 name => self.directory_mut(dir_inode)?.entries.get(name).copied(),
             };
-            last_entry = ResolvedPath {
+            resolved_path = ResolvedPath {
                 dir_inode,
                 name,
                 inode_number,
@@ -170,7 +170,7 @@ impl Disks {
                 None => {}
             }
         }
-        Ok(last_entry)
+        Ok(resolved_path)
     }
 
     /// Atomically updates entries of one directory. Each change maps a name to its new inode

@@ -34,12 +34,12 @@ pub fn handle_file_syscall(
         {
             real_syscall(syscall_number, arguments)
         }
-        libc::SYS_read => transfer_at_file_position(fd, |world, inode_number, offset| {
+        libc::SYS_read => io_at_file_position(fd, |world, inode_number, offset| {
             read(world, inode_number, offset, &[(arg1, arg2)])
         }),
         libc::SYS_readv => {
             let iovecs: Vec<_> = user::read_iovecs(arg1, arg2).collect();
-            transfer_at_file_position(fd, |world, inode_number, offset| {
+            io_at_file_position(fd, |world, inode_number, offset| {
                 read(world, inode_number, offset, &iovecs)
             })
         }
@@ -52,12 +52,12 @@ pub fn handle_file_syscall(
                 read(world, inode_number, arg3 as u64, &iovecs)
             })
         }
-        libc::SYS_write => transfer_at_file_position(fd, |world, inode_number, offset| {
+        libc::SYS_write => io_at_file_position(fd, |world, inode_number, offset| {
             write(world, inode_number, offset, &[(arg1, arg2)])
         }),
         libc::SYS_writev => {
             let iovecs: Vec<_> = user::read_iovecs(arg1, arg2).collect();
-            transfer_at_file_position(fd, |world, inode_number, offset| {
+            io_at_file_position(fd, |world, inode_number, offset| {
                 write(world, inode_number, offset, &iovecs)
             })
         }
@@ -188,7 +188,7 @@ fn with_inode_at_path(
     }))
 }
 
-fn transfer_at_file_position(
+fn io_at_file_position(
     fd: i32,
     operation: impl FnOnce(&mut World, u64, u64) -> Result<usize, i32>,
 ) -> SyscallResult {
@@ -229,14 +229,14 @@ fn transfer_at_file_position(
 fn open(dirfd: i32, path_address: usize, flags: i32) -> SyscallResult {
     to_syscall_result(borrow_world(|world| {
         let base_dir_inode = inode_of_fd(world, dirfd)?;
-        let entry = world
+        let resolved_path = world
             .disks
             .resolve_path(base_dir_inode, user::c_str(path_address))?;
         let has_flag = |flag: i32| flags & flag == flag;
         if has_flag(libc::O_TMPFILE) {
             return Err(libc::EOPNOTSUPP);
         }
-        let inode_number = match entry.inode_number {
+        let inode_number = match resolved_path.inode_number {
             Some(_) if has_flag(libc::O_CREAT | libc::O_EXCL) => return Err(libc::EEXIST),
             Some(inode_number) => {
                 if has_flag(libc::O_DIRECTORY) {
@@ -248,11 +248,12 @@ fn open(dirfd: i32, path_address: usize, flags: i32) -> SyscallResult {
                 check_disk_fault(world, true)?;
                 let inode_number = world.disks.create_inode(
                     disk::InodeKind::File(FileContent::default()),
-                    entry.dir_inode,
+                    resolved_path.dir_inode,
                 );
-                world
-                    .disks
-                    .update_entries(entry.dir_inode, &[(entry.name, Some(inode_number))])?;
+                world.disks.update_entries(
+                    resolved_path.dir_inode,
+                    &[(resolved_path.name, Some(inode_number))],
+                )?;
                 inode_number
             }
             None => return Err(libc::ENOENT),
@@ -491,19 +492,20 @@ fn getdents(fd: i32, out_address: usize, buffer_len: usize) -> SyscallResult {
 fn mkdir(dirfd: i32, path_address: usize) -> SyscallResult {
     to_syscall_result(borrow_world(|world| {
         let base_dir_inode = inode_of_fd(world, dirfd)?;
-        let entry = world
+        let resolved_path = world
             .disks
             .resolve_path(base_dir_inode, user::c_str(path_address))?;
-        if entry.inode_number.is_some() {
+        if resolved_path.inode_number.is_some() {
             return Err(libc::EEXIST);
         }
         let inode_number = world.disks.create_inode(
             disk::InodeKind::Directory(disk::Directory::default()),
-            entry.dir_inode,
+            resolved_path.dir_inode,
         );
-        world
-            .disks
-            .update_entries(entry.dir_inode, &[(entry.name, Some(inode_number))])?;
+        world.disks.update_entries(
+            resolved_path.dir_inode,
+            &[(resolved_path.name, Some(inode_number))],
+        )?;
         Ok(0)
     }))
 }
@@ -511,10 +513,10 @@ fn mkdir(dirfd: i32, path_address: usize) -> SyscallResult {
 fn unlink_or_rmdir(dirfd: i32, path_address: usize, is_rmdir: bool) -> SyscallResult {
     to_syscall_result(borrow_world(|world| {
         let base_dir_inode = inode_of_fd(world, dirfd)?;
-        let entry = world
+        let resolved_path = world
             .disks
             .resolve_path(base_dir_inode, user::c_str(path_address))?;
-        let inode_number = entry.inode_number.ok_or(libc::ENOENT)?;
+        let inode_number = resolved_path.inode_number.ok_or(libc::ENOENT)?;
         match (world.disks.directory_mut(inode_number), is_rmdir) {
             (Ok(dir), true) if !dir.entries.is_empty() => return Err(libc::ENOTEMPTY),
             (Ok(_), false) => return Err(libc::EISDIR),
@@ -524,7 +526,7 @@ fn unlink_or_rmdir(dirfd: i32, path_address: usize, is_rmdir: bool) -> SyscallRe
         world.disks.inode_mut(inode_number)?.link_count -= 1;
         world
             .disks
-            .update_entries(entry.dir_inode, &[(entry.name, None)])?;
+            .update_entries(resolved_path.dir_inode, &[(resolved_path.name, None)])?;
         Ok(0)
     }))
 }
@@ -539,14 +541,14 @@ fn rename(
             inode_of_fd(world, old_dirfd_and_path.0)?,
             inode_of_fd(world, new_dirfd_and_path.0)?,
         );
-        let old_entry = world
+        let old_path = world
             .disks
             .resolve_path(old_base_dir_inode, user::c_str(old_dirfd_and_path.1))?;
-        let new_entry = world
+        let new_path = world
             .disks
             .resolve_path(new_base_dir_inode, user::c_str(new_dirfd_and_path.1))?;
-        let inode_number = old_entry.inode_number.ok_or(libc::ENOENT)?;
-        if let Some(replaced_inode) = new_entry
+        let inode_number = old_path.inode_number.ok_or(libc::ENOENT)?;
+        if let Some(replaced_inode) = new_path
             .inode_number
             .filter(|existing_inode| *existing_inode != inode_number)
         {
@@ -555,18 +557,18 @@ fn rename(
             }
             world.disks.inode_mut(replaced_inode)?.link_count -= 1;
         }
-        if old_entry.dir_inode == new_entry.dir_inode {
+        if old_path.dir_inode == new_path.dir_inode {
             world.disks.update_entries(
-                old_entry.dir_inode,
-                &[(old_entry.name, None), (new_entry.name, Some(inode_number))],
+                old_path.dir_inode,
+                &[(old_path.name, None), (new_path.name, Some(inode_number))],
             )?;
         } else {
             world
                 .disks
-                .update_entries(new_entry.dir_inode, &[(new_entry.name, Some(inode_number))])?;
+                .update_entries(new_path.dir_inode, &[(new_path.name, Some(inode_number))])?;
             world
                 .disks
-                .update_entries(old_entry.dir_inode, &[(old_entry.name, None)])?;
+                .update_entries(old_path.dir_inode, &[(old_path.name, None)])?;
         }
         Ok(0)
     }))

@@ -21,20 +21,20 @@ pub fn cut_power(machine: MachineId, dir: &str) {
             .disks
             .resolve_path(super::disk::ROOT_INODE, dir)
             .ok()
-            .and_then(|entry| entry.inode_number);
+            .and_then(|resolved_path| resolved_path.inode_number);
         if let Some(dir_inode) = inode_number {
             world.disks.simulate_power_cut(dir_inode, &mut world.rng);
         }
     });
 }
 
-/// Cuts or restores the network link from `source` to `destination`. The opposite direction is not
+/// Cuts or restores the network link from `sender` to `receiver`. The opposite direction is not
 /// affected.
-pub fn set_link_cut(source: MachineId, destination: MachineId, is_cut: bool) {
+pub fn set_link_cut(sender: MachineId, receiver: MachineId, is_cut: bool) {
     with_world(|world| {
-        world.network.set_cut(source, destination, is_cut);
+        world.network.set_cut(sender, receiver, is_cut);
         if is_cut {
-            world.start_probing_streams_between(source, destination);
+            world.start_probing_streams_between(sender, receiver);
         }
     });
 }
@@ -51,8 +51,8 @@ pub fn limit_bandwidth(machine: MachineId, bytes_per_second: u64) {
 
 /// Enables or disables delays of several seconds for some TCP segments to and from a machine. A
 /// delayed request may then arrive after its sender has already retried it.
-pub fn set_tcp_segments_delayed(machine: MachineId, is_delayed: bool) {
-    with_world(|world| world.network.set_long_delays(machine, is_delayed));
+pub fn set_long_tcp_delays(machine: MachineId, is_enabled: bool) {
+    with_world(|world| world.network.set_long_delays(machine, is_enabled));
 }
 
 /// Resets each of a machine's connections to other machines with probability 1/2. A server may then

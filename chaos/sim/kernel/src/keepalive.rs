@@ -20,7 +20,10 @@ impl World {
             && stream.silent_since_ns.is_none()
         {
             stream.silent_since_ns = Some(now_ns);
-            self.schedule(now_ns + PROBE_INTERVAL_NS, Event::Probe { stream_id });
+            self.schedule(
+                now_ns + PROBE_INTERVAL_NS,
+                Event::KeepaliveProbe { stream_id },
+            );
         }
     }
 
@@ -29,15 +32,19 @@ impl World {
         let Some(stream) = self.descriptors.stream_mut(stream_id) else {
             return;
         };
-        let (Some(silent_since), Some(peer_id)) = (stream.silent_since_ns, stream.peer_id) else {
+        let (Some(silent_since_ns), Some(peer_id)) = (stream.silent_since_ns, stream.peer_id)
+        else {
             return;
         };
         let (local_machine, peer_machine) = (stream.machine, stream.peer_machine);
         if self.network.is_cut(local_machine, peer_machine)
             || self.network.is_cut(peer_machine, local_machine)
         {
-            if now_ns - silent_since < SILENT_PEER_TIMEOUT_NS {
-                self.schedule(now_ns + PROBE_INTERVAL_NS, Event::Probe { stream_id });
+            if now_ns - silent_since_ns < SILENT_PEER_TIMEOUT_NS {
+                self.schedule(
+                    now_ns + PROBE_INTERVAL_NS,
+                    Event::KeepaliveProbe { stream_id },
+                );
             } else {
                 self.fail_stream(stream_id, libc::ETIMEDOUT);
             }

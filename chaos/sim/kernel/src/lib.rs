@@ -77,7 +77,7 @@ pub fn init(seed: u64) -> Result<(), &'static str> {
              required",
         );
     }
-    threads::activate();
+    threads::activate_simulation();
     gate::start_intercepting();
     Ok(())
 }
@@ -141,7 +141,7 @@ pub fn take_exited_processes() -> Vec<(MachineId, i32)> {
 pub fn finish() -> (Duration, u64, u64) {
     gate::stop_intercepting();
     spin::stop_sampling();
-    threads::deactivate();
+    threads::deactivate_simulation();
     borrow_world(|world| {
         world.trace.flush();
         let (syscall_count, digest) = world.trace.syscall_count_and_digest();

@@ -131,8 +131,8 @@ impl Network {
     }
 
     /// Enables or disables multi-second delays for some of a machine's segments.
-    pub fn set_long_delays(&mut self, machine: MachineId, is_delayed: bool) {
-        if is_delayed {
+    pub fn set_long_delays(&mut self, machine: MachineId, is_enabled: bool) {
+        if is_enabled {
             self.machines_with_long_delays.insert(machine)
         } else {
             self.machines_with_long_delays.remove(&machine)

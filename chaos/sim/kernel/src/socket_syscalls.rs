@@ -32,7 +32,7 @@ pub fn handle_socket_syscall(
             let is_blocking = arg1 as i32 & libc::SOCK_NONBLOCK == 0;
             let fds = borrow_world(|world| {
                 let (machine, (first_file_id, second_file_id)) =
-                    (world.current_machine(), world.socket_pair());
+                    (world.current_machine(), world.create_socket_pair());
                 [first_file_id, second_file_id]
                     .map(|file_id| world.descriptors.assign_fd(file_id, machine, is_blocking))
             });
@@ -43,16 +43,16 @@ pub fn handle_socket_syscall(
             stream.local_address = read_sockaddr(arg1);
         }),
         libc::SYS_listen => {
-            with_open_file(fd, |world, file_id| world.listen(file_id) as SyscallResult)
+            with_file_id_of_fd(fd, |world, file_id| world.listen(file_id) as SyscallResult)
         }
-        libc::SYS_connect => with_open_file(fd, |world, file_id| {
+        libc::SYS_connect => with_file_id_of_fd(fd, |world, file_id| {
             world.connect(file_id, read_sockaddr(arg1)) as SyscallResult
         }),
         libc::SYS_accept4 => accept(fd, arg1, arg2, arg3 as i32),
-        libc::SYS_getsockname => with_open_file(fd, |world, file_id| {
+        libc::SYS_getsockname => with_file_id_of_fd(fd, |world, file_id| {
             write_socket_address(world, file_id, false, arg1, arg2)
         }),
-        libc::SYS_getpeername => with_open_file(fd, |world, file_id| {
+        libc::SYS_getpeername => with_file_id_of_fd(fd, |world, file_id| {
             write_socket_address(world, file_id, true, arg1, arg2)
         }),
         libc::SYS_setsockopt
@@ -64,9 +64,9 @@ pub fn handle_socket_syscall(
         }
         libc::SYS_setsockopt => 0,
         libc::SYS_getsockopt => {
-            with_open_file(fd, |world, file_id| getsockopt(world, file_id, arguments))
+            with_file_id_of_fd(fd, |world, file_id| getsockopt(world, file_id, arguments))
         }
-        libc::SYS_shutdown => with_open_file(fd, |world, file_id| match arg1 as i32 {
+        libc::SYS_shutdown => with_file_id_of_fd(fd, |world, file_id| match arg1 as i32 {
             libc::SHUT_RD => 0,
             _ => world.shutdown_write(file_id) as SyscallResult,
         }),
@@ -103,7 +103,7 @@ fn is_file_or_directory(fd: i32) -> bool {
     })
 }
 
-fn with_open_file(
+fn with_file_id_of_fd(
     fd: i32,
     operation: impl FnOnce(&mut World, usize) -> SyscallResult,
 ) -> SyscallResult {
@@ -114,7 +114,7 @@ fn with_open_file(
 }
 
 fn with_stream(fd: i32, operation: impl FnOnce(&mut Stream)) -> SyscallResult {
-    with_open_file(fd, |world, file_id| {
+    with_file_id_of_fd(fd, |world, file_id| {
         match world.descriptors.stream_mut(file_id) {
             Some(stream) => {
                 operation(stream);
@@ -134,7 +134,7 @@ fn receive(fd: i32, iovecs: &[(usize, usize)], flags: i32) -> SyscallResult {
         super::abort_simulation("MSG_PEEK into several buffers is not simulated");
     }
     retry_if_blocking(fd, || {
-        with_open_file(fd, |world, file_id| {
+        with_file_id_of_fd(fd, |world, file_id| {
             if let Some(FileKind::EventFd(counter)) = world
                 .descriptors
                 .open_file_mut(file_id)
@@ -174,7 +174,7 @@ fn send(fd: i32, iovecs: &[(usize, usize)]) -> SyscallResult {
         return append_output_to_trace(iovecs);
     }
     retry_if_blocking(fd, || {
-        with_open_file(fd, |world, file_id| {
+        with_file_id_of_fd(fd, |world, file_id| {
             if let Some(FileKind::EventFd(counter)) = world
                 .descriptors
                 .open_file_mut(file_id)
@@ -215,7 +215,7 @@ fn append_output_to_trace(iovecs: &[(usize, usize)]) -> SyscallResult {
 
 fn accept(fd: i32, sockaddr_out_ptr: usize, length_out_ptr: usize, flags: i32) -> SyscallResult {
     retry_if_blocking(fd, || {
-        with_open_file(fd, |world, listener_id| {
+        with_file_id_of_fd(fd, |world, listener_id| {
             let file_id = match world.accept(listener_id) {
                 Ok(file_id) => file_id,
                 Err(errno) => return errno_result(errno),

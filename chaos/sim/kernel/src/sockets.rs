@@ -14,7 +14,7 @@ use std::collections::VecDeque;
 
 /// Size of the send window: the maximum number of bytes sent but not yet read by the peer. The
 /// sender blocks at this limit.
-const WINDOW_BYTES: usize = 1 << 20;
+const SEND_WINDOW_BYTES: usize = 1 << 20;
 /// Retransmission interval for undelivered segments.
 const RETRANSMIT_INTERVAL_NS: u64 = 100_000_000;
 /// Number of connect retries, one second apart.
@@ -37,7 +37,7 @@ enum Segment {
     /// The peer has reset the connection, or has no record of it.
     Reset,
     /// The server has accepted the connection. Completes the client's `connect`.
-    Connected,
+    SynAck,
 }
 
 /// One end of a connection, or a socket that is not connected yet.
@@ -128,7 +128,7 @@ impl Stream {
         }
         if self.peer_id.is_none() && !self.received_fin {
             event_mask |= libc::EPOLLOUT | libc::EPOLLHUP;
-        } else if bytes_unread_by_peer < WINDOW_BYTES {
+        } else if bytes_unread_by_peer < SEND_WINDOW_BYTES {
             event_mask |= libc::EPOLLOUT;
         }
         event_mask
@@ -168,7 +168,7 @@ impl Stream {
 
 impl World {
     /// Creates a pair of connected streams on the current machine, and returns their ids.
-    pub fn socket_pair(&mut self) -> (usize, usize) {
+    pub fn create_socket_pair(&mut self) -> (usize, usize) {
         let machine = self.current_machine();
         let first_id = self
             .descriptors
@@ -186,7 +186,7 @@ impl World {
 
     /// Sends as many bytes as fit in the send window. Returns the byte count or `-errno`.
     pub fn send(&mut self, stream_id: usize, buffers: &mut dyn Iterator<Item = &[u8]>) -> isize {
-        let unread_bytes = self.bytes_unread_by_peer(stream_id);
+        let bytes_unread_by_peer = self.bytes_unread_by_peer(stream_id);
         let Some(sender) = self.descriptors.stream_mut(stream_id) else {
             return -libc::ENOTSOCK as isize;
         };
@@ -202,7 +202,7 @@ impl World {
         let Some(peer_id) = sender.peer_id else {
             return -libc::ENOTCONN as isize;
         };
-        let free_window_bytes = WINDOW_BYTES.saturating_sub(unread_bytes);
+        let free_window_bytes = SEND_WINDOW_BYTES.saturating_sub(bytes_unread_by_peer);
         if free_window_bytes == 0 {
             sender.is_waiting_for_send_window = true;
             return -libc::EAGAIN as isize;
@@ -259,7 +259,7 @@ impl World {
             };
         }
         let (unread_bytes, peer_id) = (receiver.unread_bytes(), receiver.peer_id);
-        if unread_bytes < WINDOW_BYTES / 3 * 2
+        if unread_bytes < SEND_WINDOW_BYTES / 3 * 2
             && let Some(peer_id) = peer_id
             && let Some(sender) = self.descriptors.stream_mut(peer_id)
             && std::mem::take(&mut sender.is_waiting_for_send_window)
@@ -368,7 +368,7 @@ impl World {
                 receiver.is_broken = true;
                 receiver.is_connecting = false;
             }
-            Some(Segment::Connected) => receiver.is_connecting = false,
+            Some(Segment::SynAck) => receiver.is_connecting = false,
             None => return,
         }
         self.notify_watchers(stream_id);
@@ -409,19 +409,23 @@ impl World {
         let Some(stream) = self.descriptors.stream_mut(file_id) else {
             return -libc::EINVAL;
         };
-        let address = stream.local_address;
-        if self.network.listener_ids_by_address.contains_key(&address) {
+        let local_address = stream.local_address;
+        if self
+            .network
+            .listener_ids_by_address
+            .contains_key(&local_address)
+        {
             return -libc::EADDRINUSE;
         }
         if let Some(file) = self.descriptors.open_file_mut(file_id) {
             file.kind = FileKind::Listener(Listener {
-                address,
+                address: local_address,
                 backlog: VecDeque::new(),
             });
         }
         self.network
             .listener_ids_by_address
-            .insert(address, file_id);
+            .insert(local_address, file_id);
         0
     }
 
@@ -469,15 +473,16 @@ impl World {
 
     pub(super) fn on_syn_arrival(&mut self, client_stream_id: usize, retry_count: u32) {
         let now_ns = self.now_ns;
-        let Some(client) = self
+        let Some(client_stream) = self
             .descriptors
             .stream_mut(client_stream_id)
-            .filter(|client| client.is_connecting)
+            .filter(|client_stream| client_stream.is_connecting)
         else {
             return;
         };
-        let (client_machine, server_machine) = (client.machine, client.peer_machine);
-        let (client_address, server_address) = (client.local_address, client.remote_address);
+        let (client_machine, server_machine) = (client_stream.machine, client_stream.peer_machine);
+        let (client_address, server_address) =
+            (client_stream.local_address, client_stream.remote_address);
         if self.network.is_cut(client_machine, server_machine)
             || self.network.is_cut(server_machine, client_machine)
         {
@@ -525,10 +530,10 @@ impl World {
             listener.backlog.push_back(server_stream_id);
         }
         self.notify_watchers(listener_id);
-        if let Some(client) = self.descriptors.stream_mut(client_stream_id) {
-            client.peer_id = Some(server_stream_id);
+        if let Some(client_stream) = self.descriptors.stream_mut(client_stream_id) {
+            client_stream.peer_id = Some(server_stream_id);
         }
-        self.schedule_segment_arrival(client_stream_id, Segment::Connected, delay_ns);
+        self.schedule_segment_arrival(client_stream_id, Segment::SynAck, delay_ns);
     }
 
     /// Takes the next connection from a listener's backlog, and returns its stream id.

@@ -55,7 +55,7 @@ pub fn handle_syscall(syscall_number: usize, arguments: [usize; 6]) -> SyscallRe
         }
         _ => {}
     }
-    threads::charge_and_maybe_preempt();
+    threads::advance_time_maybe_preempt();
     killed::park_if_killed_outside_sled(syscall_number, arguments);
     let result = dispatch_syscall(syscall_number, arguments);
     // The machine may have been killed while the call was blocked.
@@ -256,16 +256,16 @@ fn futex([futex_address, op, value, timespec_address, ..]: [usize; 6]) -> Syscal
     }
 }
 
-fn sleep(time_ns: Option<u64>, is_absolute: bool) -> SyscallResult {
-    let Some(time_ns) = time_ns else {
+fn sleep(duration_or_deadline_ns: Option<u64>, is_absolute: bool) -> SyscallResult {
+    let Some(duration_or_deadline_ns) = duration_or_deadline_ns else {
         return errno_result(libc::EFAULT);
     };
     let deadline_ns = borrow_world(|world| {
         let clock = world.current_clock();
         clock.world_time_at(if is_absolute {
-            time_ns
+            duration_or_deadline_ns
         } else {
-            clock.reading_at(world.now_ns) + time_ns
+            clock.reading_at(world.now_ns) + duration_or_deadline_ns
         })
     });
     wait(Some(deadline_ns));
@@ -288,7 +288,8 @@ fn epoll_wait(
         })
     });
     loop {
-        let Some(events) = borrow_world(|world| world.collect_events(epoll_file_id, max_events))
+        let Some(events) =
+            borrow_world(|world| world.collect_epoll_events(epoll_file_id, max_events))
         else {
             return errno_result(libc::EINVAL);
         };
@@ -309,12 +310,12 @@ fn epoll_wait(
     }
 }
 
-fn fcntl([fd, command, value, ..]: [usize; 6]) -> SyscallResult {
-    let (fd, value) = (fd as i32, value as i32);
+fn fcntl([fd, command, argument, ..]: [usize; 6]) -> SyscallResult {
+    let (fd, argument) = (fd as i32, argument as i32);
     if fd < FIRST_SIMULATED_FD {
         return real_syscall(
             libc::SYS_fcntl,
-            [fd as usize, command, value as usize, 0, 0, 0],
+            [fd as usize, command, argument as usize, 0, 0, 0],
         );
     }
     borrow_world(|world| {
@@ -339,7 +340,7 @@ fn fcntl([fd, command, value, ..]: [usize; 6]) -> SyscallResult {
                     }) as SyscallResult
             }
             libc::F_SETFL => {
-                file.is_blocking = value & libc::O_NONBLOCK == 0;
+                file.is_blocking = argument & libc::O_NONBLOCK == 0;
                 0
             }
             libc::F_GETFD | libc::F_SETFD => 0,

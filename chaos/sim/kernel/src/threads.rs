@@ -53,7 +53,7 @@ pub struct Scheduler {
     current_thread_id: usize,
     /// TID of a real thread that is exiting. The next thread to run waits until the exit is
     /// complete, so that the exited thread's memory is reused deterministically.
-    exiting_tid: Option<i32>,
+    exiting_host_tid: Option<i32>,
     /// Futex wait queues, by address.
     futex_waiters: BTreeMap<usize, VecDeque<usize>>,
     /// Addresses of the futex words on which threads wait in `pthread_join`. The real kernel clears
@@ -69,10 +69,10 @@ pub struct Scheduler {
 /// This is a static because the signal handler in the `spin` module reads it. That handler may run
 /// on a thread that does not have the turn. Such a thread must not access the simulation's state
 /// (`World`).
-static RUNNING_TID: AtomicI32 = AtomicI32::new(0);
+static RUNNING_HOST_TID: AtomicI32 = AtomicI32::new(0);
 
 /// Whether threads and clocks are being simulated.
-static IS_ACTIVE: AtomicBool = AtomicBool::new(false);
+static IS_SIMULATION_ACTIVE: AtomicBool = AtomicBool::new(false);
 
 impl Scheduler {
     /// Creates the scheduler, with the calling thread as the first thread, on machine 0.
@@ -81,7 +81,7 @@ impl Scheduler {
             threads_by_id: Vec::with_capacity(4096),
             run_queue: Vec::with_capacity(4096),
             current_thread_id: 0,
-            exiting_tid: None,
+            exiting_host_tid: None,
             futex_waiters: BTreeMap::new(),
             join_futex_addresses: Vec::new(),
             frozen_machines: BTreeMap::new(),
@@ -117,7 +117,7 @@ impl Scheduler {
 
     fn set_current_thread(&mut self, thread_id: usize) -> &'static AtomicU32 {
         self.current_thread_id = thread_id;
-        RUNNING_TID.store(self.threads_by_id[thread_id].host_tid, Ordering::Relaxed);
+        RUNNING_HOST_TID.store(self.threads_by_id[thread_id].host_tid, Ordering::Relaxed);
         self.threads_by_id[thread_id].turn_futex
     }
 
@@ -307,7 +307,7 @@ fn await_turn(turn_futex: &AtomicU32) {
 /// Waits until the exiting real thread is gone, and wakes the threads that wait for it in
 /// `pthread_join`.
 fn reap_exiting_thread() {
-    let Some(host_tid) = borrow_world(|world| world.scheduler.exiting_tid.take()) else {
+    let Some(host_tid) = borrow_world(|world| world.scheduler.exiting_host_tid.take()) else {
         return;
     };
     let pid = real_syscall(libc::SYS_getpid, [0; 6]) as usize;
@@ -350,14 +350,14 @@ pub fn pause(duration_ns: u64) {
 }
 
 /// Advances simulated time by the cost of a system call, and may preempt the current thread.
-pub fn charge_and_maybe_preempt() {
+pub fn advance_time_maybe_preempt() {
     let is_preempted = borrow_world(|world| {
         world.scheduler.current_spin_detector().reset();
         world.now_ns += SYSCALL_COST_NS;
         world.rng.once_in(SYSCALLS_PER_PREEMPTION)
     });
     if is_preempted {
-        reschedule();
+        requeue_and_switch();
     }
 }
 
@@ -371,10 +371,10 @@ pub fn yield_now() {
             world.now_ns = world.now_ns.max(*next_event_ns);
         }
     });
-    reschedule();
+    requeue_and_switch();
 }
 
-fn reschedule() {
+fn requeue_and_switch() {
     borrow_world(|world| {
         let current_thread_id = world.scheduler.current_thread_id;
         world.scheduler.run_queue.push(current_thread_id);
@@ -398,7 +398,8 @@ pub fn exit_thread() -> ! {
     let next_turn_futex = borrow_world(|world| {
         let scheduler = &mut world.scheduler;
         scheduler.threads_by_id[scheduler.current_thread_id].state = ThreadState::Dead;
-        scheduler.exiting_tid = Some(scheduler.threads_by_id[scheduler.current_thread_id].host_tid);
+        scheduler.exiting_host_tid =
+            Some(scheduler.threads_by_id[scheduler.current_thread_id].host_tid);
         let next_thread_id = world.pick_next_thread();
         world.scheduler.set_current_thread(next_thread_id)
     });
@@ -409,23 +410,23 @@ pub fn exit_thread() -> ! {
 }
 
 /// Starts simulating threads and clocks.
-pub fn activate() {
-    IS_ACTIVE.store(true, Ordering::Relaxed);
+pub fn activate_simulation() {
+    IS_SIMULATION_ACTIVE.store(true, Ordering::Relaxed);
 }
 
 /// Stops simulating threads and clocks.
-pub fn deactivate() {
-    IS_ACTIVE.store(false, Ordering::Relaxed);
+pub fn deactivate_simulation() {
+    IS_SIMULATION_ACTIVE.store(false, Ordering::Relaxed);
 }
 
 /// Returns whether threads and clocks are being simulated.
-pub fn is_active() -> bool {
-    IS_ACTIVE.load(Ordering::Relaxed)
+pub fn is_simulation_active() -> bool {
+    IS_SIMULATION_ACTIVE.load(Ordering::Relaxed)
 }
 
 /// Returns the TID of the real thread that has the turn.
 pub fn running_host_tid() -> i32 {
-    RUNNING_TID.load(Ordering::Relaxed)
+    RUNNING_HOST_TID.load(Ordering::Relaxed)
 }
 
 /// Returns the TID of the calling real thread.
@@ -464,7 +465,7 @@ unsafe extern "C" fn pthread_create(
             c"pthread_create".as_ptr(),
         ))
     };
-    if !is_active() {
+    if !is_simulation_active() {
         // SAFETY: the caller's arguments are passed on unchanged.
         return unsafe { real_pthread_create(out_pthread, attributes, start_routine, argument) };
     }
@@ -508,7 +509,7 @@ extern "C" fn thread_main(spawn_info: *mut c_void) -> *mut c_void {
     borrow_world(|world| {
         let (current_thread_id, host_tid) = (world.scheduler.current_thread_id, calling_host_tid());
         world.scheduler.threads_by_id[current_thread_id].host_tid = host_tid;
-        RUNNING_TID.store(host_tid, Ordering::Relaxed);
+        RUNNING_HOST_TID.store(host_tid, Ordering::Relaxed);
     });
     gate::start_intercepting();
     (spawn_info.start_routine)(spawn_info.argument)

@@ -45,7 +45,7 @@ pub enum Event {
     /// A connecting stream's SYN arrives at the server.
     SynArrival { stream_id: usize, retry_count: u32 },
     /// A stream sends a keep-alive probe to its peer.
-    Probe { stream_id: usize },
+    KeepaliveProbe { stream_id: usize },
 }
 
 /// A machine's clock, relative to world time.
@@ -165,7 +165,7 @@ impl World {
                 stream_id,
                 retry_count,
             } => self.on_syn_arrival(stream_id, retry_count),
-            Event::Probe { stream_id } => self.probe_silent_peer(stream_id),
+            Event::KeepaliveProbe { stream_id } => self.probe_silent_peer(stream_id),
         }
     }
 }

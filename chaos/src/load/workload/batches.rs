@@ -17,7 +17,7 @@ const BATCH_KEYS_MAX: usize = 6;
 /// small enough to be sent inside the batch request. The client library sends the few larger ones
 /// as separate PUTs.
 const OBJECT_SIZE_LIMITS: [u64; 4] = [4 << 10, 4 << 10, 64 << 10, 512 << 10];
-const TIMEOUT_REASON: &str = "the batch request timed out";
+const TIMEOUT_MESSAGE: &str = "the batch request timed out";
 
 impl WorkloadClient {
     /// Chooses up to `BATCH_KEYS_MAX` distinct random keys. Each entry of `prefixes_and_key_counts`
@@ -48,9 +48,9 @@ impl WorkloadClient {
             items.push(GetItem::new(key).with_range(range));
         }
         let start_us = self.recorder.now_us();
-        let timeout_result = timeout(OPERATION_TIMEOUT, self.batch_endpoint.get_many(&items)).await;
-        let outcomes = timeout_result.unwrap_or_else(|_| {
-            vec![Some(Outcome::Failed(TIMEOUT_REASON.to_owned())); items.len()]
+        let batch_result = timeout(OPERATION_TIMEOUT, self.batch_endpoint.get_many(&items)).await;
+        let outcomes = batch_result.unwrap_or_else(|_| {
+            vec![Some(Outcome::Failed(TIMEOUT_MESSAGE.to_owned())); items.len()]
         });
         for (item, outcome) in items.into_iter().zip(outcomes) {
             let action = if item.range == Range::All {
@@ -82,10 +82,9 @@ impl WorkloadClient {
             writes.push((key, self.next_value(object_bytes), condition));
         }
         let start_us = self.recorder.now_us();
-        let timeout_result =
-            timeout(OPERATION_TIMEOUT, self.batch_endpoint.put_many(&writes)).await;
-        let outcomes = timeout_result
-            .unwrap_or_else(|_| vec![Outcome::Unknown(TIMEOUT_REASON.to_owned()); writes.len()]);
+        let batch_result = timeout(OPERATION_TIMEOUT, self.batch_endpoint.put_many(&writes)).await;
+        let outcomes = batch_result
+            .unwrap_or_else(|_| vec![Outcome::Unknown(TIMEOUT_MESSAGE.to_owned()); writes.len()]);
         for ((key, value, condition), outcome) in writes.into_iter().zip(outcomes) {
             let action = Action::Put {
                 value,

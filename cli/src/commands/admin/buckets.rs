@@ -42,13 +42,13 @@ pub enum BucketCommand {
 
 pub(super) async fn run(session: &Session, command: BucketCommand) -> Result<()> {
     match command {
-        BucketCommand::Create { name, owner } => create(name, owner.as_deref(), session).await,
-        BucketCommand::List => list(session).await,
-        BucketCommand::Remove { name } => remove(name, session).await,
+        BucketCommand::Create { name, owner } => run_create(name, owner.as_deref(), session).await,
+        BucketCommand::List => run_list(session).await,
+        BucketCommand::Remove { name } => run_remove(name, session).await,
     }
 }
 
-async fn create(
+async fn run_create(
     name: BucketName,
     owner_name_or_key: Option<&str>,
     session: &Session,
@@ -95,12 +95,12 @@ pub(crate) async fn create_bucket(
     let command = match settings == BucketSettings::default() {
         true => ClusterCommand::CreateBucket {
             name,
-            owner: owner_id,
+            owner_access_key: owner_id,
             created_ms,
         },
         false => ClusterCommand::CreateBucketWithSettings {
             name,
-            owner: owner_id,
+            owner_access_key: owner_id,
             created_ms,
             settings,
         },
@@ -109,7 +109,7 @@ pub(crate) async fn create_bucket(
     Ok(user_display_name(&config, &requester.access_key))
 }
 
-async fn remove(name: BucketName, session: &Session) -> Result<()> {
+async fn run_remove(name: BucketName, session: &Session) -> Result<()> {
     let remove_future =
         session.with_gateway(Fabric::Auto, KeysConfig::default(), async |gateway| {
             let config = gateway.metadata().refresh_config().await?;
@@ -132,7 +132,7 @@ async fn remove(name: BucketName, session: &Session) -> Result<()> {
         .with_context(|| format!("failed to remove the bucket {name}"))
 }
 
-async fn list(session: &Session) -> Result<()> {
+async fn run_list(session: &Session) -> Result<()> {
     let config = session.metadata().await?.refresh_config().await?;
     let mut buckets: Vec<&Bucket> = config.buckets.values().collect();
     buckets.sort_by(|a, b| a.name.as_str().cmp(b.name.as_str()));
@@ -182,8 +182,8 @@ fn user_display_name(config: &Config, access_key: &str) -> String {
 /// several access keys, an enabled one is preferred.
 fn resolve_owner<'a>(config: &'a Config, name_or_key: Option<&str>) -> Result<(&'a User, String)> {
     let Some(name_or_key) = name_or_key else {
-        let root = root_user(config).context("the cluster has no root user")?;
-        return Ok((root, root.access_key.clone()));
+        let root_credentials = root_user(config).context("the cluster has no root user")?;
+        return Ok((root_credentials, root_credentials.access_key.clone()));
     };
     let user = config
         .users

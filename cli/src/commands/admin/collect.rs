@@ -29,7 +29,7 @@ pub async fn run(session: &Session, command: CollectCommand) -> Result<()> {
         adopts_all_shards: true,
     };
     let set_mark_command = ClusterCommand::SetStateMark {
-        expected_mark: previous_state_mark.map(|previous| previous.id),
+        expected_mark_id: previous_state_mark.map(|previous| previous.id),
         state_mark: new_state_mark,
     };
     match metadata.cluster_command(set_mark_command).await? {

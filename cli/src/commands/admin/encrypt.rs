@@ -87,11 +87,11 @@ async fn encrypt_objects(
         max_bytes_per_second: arguments.bandwidth.map(|size| size.0),
     };
     let on_progress =
-        |progress: &EncryptionProgress, version: &VersionEntry, failure: Option<OpError>| {
-            if let Some(failure) = failure {
+        |progress: &EncryptionProgress, version: &VersionEntry, error: Option<OpError>| {
+            if let Some(error) = error {
                 noteln!(
                     session,
-                    "failed to encrypt {} (version {}): {failure}",
+                    "failed to encrypt {} (version {}): {error}",
                     version.key,
                     version.attributes.id
                 );

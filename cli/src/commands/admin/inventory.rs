@@ -77,9 +77,13 @@ async fn fetch_nodes_and_disks(session: &Session) -> Result<(Vec<Value>, Vec<Val
     Ok((nodes, disks))
 }
 
-/// Prints `json_rows` as a table, and sets them as the `--json` result. Each entry of `columns` is
+/// Prints `json_rows` as a table, and sets them as the `--json` result. Each entry of `titles_and_fields` is
 /// a column's title and the JSON field that it shows.
-fn print_and_set_result(session: &Session, json_rows: Vec<Value>, columns: &[(&str, &str)]) {
+fn print_and_set_result(
+    session: &Session,
+    json_rows: Vec<Value>,
+    titles_and_fields: &[(&str, &str)],
+) {
     let format_cell = |json_row: &Value, field_name: &str| match &json_row[field_name] {
         Value::Null => "-".to_owned(),
         Value::String(text) => text.clone(),
@@ -89,12 +93,12 @@ fn print_and_set_result(session: &Session, json_rows: Vec<Value>, columns: &[(&s
         value => value.to_string(),
     };
     let format_row = |json_row| {
-        columns
+        titles_and_fields
             .iter()
             .map(|(_, field_name)| format_cell(json_row, field_name))
             .collect()
     };
-    let titles: Vec<&str> = columns.iter().map(|(title, _)| *title).collect();
+    let titles: Vec<&str> = titles_and_fields.iter().map(|(title, _)| *title).collect();
     session.print_table(
         &titles,
         &json_rows.iter().map(format_row).collect::<Vec<_>>(),
@@ -169,7 +173,7 @@ pub(super) async fn list_replicas(session: &Session) -> Result<()> {
         })
         .count();
     let replica_to_json = |(replica_id, role): (u64, &str)| {
-        let response = status
+        let address_and_status = status
             .replicas
             .iter()
             .find(|(_, replica)| replica.replica_id == replica_id);
@@ -180,10 +184,12 @@ pub(super) async fn list_replicas(session: &Session) -> Result<()> {
             .unreachable_addresses
             .first()
             .filter(|_| (unresponsive_count, status.unreachable_addresses.len()) == (1, 1));
-        let address = response.map(|(address, _)| address).or(unreachable_address);
+        let address = address_and_status
+            .map(|(address, _)| address)
+            .or(unreachable_address);
         json!({
             "id": replica_id, "address": address.map(ToString::to_string), "role": role,
-            "state": if response.is_some() { "up" } else { "DOWN" },
+            "state": if address_and_status.is_some() { "up" } else { "DOWN" },
             "groups": status.group_statuses().filter(|group| group.voters.contains(&replica_id)).count(),
             "leads": status.group_statuses().filter(|group| status.leader_id(group.group) == Some(replica_id)).count(),
         })

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use tenfour_kms::key_id_from_name;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::Bucket;
-use tenfour_metadata_client::api::index::{VersionEntry, VersionListEntry, VersionsRequest};
+use tenfour_metadata_client::api::index::{ListVersionsRequest, VersionEntry, VersionListEntry};
 use tenfour_report::units::ByteSize;
 use tenfour_types::level::OBJECT_VERSIONING_LEVEL;
 use tenfour_types::limits::LIST_KEYS_MAX;
@@ -87,7 +87,7 @@ async fn scan_bucket_key_usage(
     let (mut usage_by_key, mut list_marker) = (UsageByKey::new(), None);
     let mut version_count = 0;
     loop {
-        let request = VersionsRequest {
+        let request = ListVersionsRequest {
             bucket: bucket.id,
             prefix: String::new(),
             delimiter: None,
@@ -104,11 +104,11 @@ async fn scan_bucket_key_usage(
             )
         });
         for entry in page.entries {
-            let VersionListEntry::Version(entry) = entry else {
+            let VersionListEntry::Version(version) = entry else {
                 continue;
             };
-            add_version_to_usage(&mut usage_by_key, &bucket.name, &entry);
-            list_marker = Some((entry.key, Some(VersionRef::Id(entry.attributes.id))));
+            add_version_to_usage(&mut usage_by_key, &bucket.name, &version);
+            list_marker = Some((version.key, Some(VersionRef::Id(version.attributes.id))));
         }
         if !page.has_more || list_marker.is_none() {
             return Ok(usage_by_key);
@@ -119,12 +119,12 @@ async fn scan_bucket_key_usage(
 fn add_version_to_usage(
     usage_by_key: &mut UsageByKey,
     bucket_name: &BucketName,
-    entry: &VersionEntry,
+    version: &VersionEntry,
 ) {
-    if entry.attributes.is_marker {
+    if version.attributes.is_marker {
         return;
     }
-    let (encryption_mode, key_id) = match entry.attributes.encryption.as_deref() {
+    let (encryption_mode, key_id) = match version.attributes.encryption.as_deref() {
         None => ("none", None),
         Some(params) => match params.kind {
             EncryptionKind::S3 => ("SSE-S3", Some(params.key_id.clone())),
@@ -141,12 +141,12 @@ fn add_version_to_usage(
     let usage = usage_by_key
         .entry((encryption_mode, key_id.clone()))
         .or_insert_with(empty_usage);
-    usage.objects += u64::from(entry.is_latest);
-    usage.noncurrent_versions += u64::from(!entry.is_latest);
-    usage.bytes += entry.size;
+    usage.objects += u64::from(version.is_latest);
+    usage.noncurrent_versions += u64::from(!version.is_latest);
+    usage.bytes += version.size;
 }
 
-fn print_key_usage_table(session: &Session, usages: &[KeyUsage], key_id: Option<&str>) {
+fn print_key_usage_table(session: &Session, usages: &[KeyUsage], requested_key_id: Option<&str>) {
     let format_row = |usage: &KeyUsage| {
         vec![
             usage.bucket.clone(),
@@ -157,7 +157,7 @@ fn print_key_usage_table(session: &Session, usages: &[KeyUsage], key_id: Option<
             ByteSize(usage.bytes).to_string(),
         ]
     };
-    match key_id {
+    match requested_key_id {
         Some(id) if usages.is_empty() => {
             outln!(session, "no object is encrypted with the key {id}");
         }

@@ -368,7 +368,7 @@ async fn schedule_key_deletion(
     }
     let confirmation = match confirm_flag_value {
         Some(confirmation) => confirmation,
-        None => session.prompt(
+        None => session.prompt_for_line(
             "To confirm, type the key id: ",
             &format!("--confirm {key_id}"),
         )?,

@@ -98,7 +98,7 @@ pub async fn run(session: &Session, requested_count: Option<u32>) -> Result<()> 
     // The placement groups exist by now. The status is needed only for warnings, so a failed query
     // must not fail the command.
     let status = metadata.status().await.ok();
-    let min_voter_count = status.and_then(|status| {
+    let min_metadata_voter_count = status.and_then(|status| {
         status
             .group_statuses()
             .map(|group| group.voters.len())
@@ -110,7 +110,7 @@ pub async fn run(session: &Session, requested_count: Option<u32>) -> Result<()> 
         .map_or_else(|_| metadata.level(), |status| status.level);
     sizing::fault_tolerance_warnings(
         map.planned_tolerance(map.shape()).unwrap_or_default(),
-        min_voter_count,
+        min_metadata_voter_count,
         feature_level,
     )
     .iter()

@@ -50,7 +50,7 @@ use serde_json::json;
 use split_group::SplitGroupArguments;
 use tenfour_kms::KeysConfig;
 
-use tenfour_daemon::verify::{WidthSummary, verify_all};
+use tenfour_daemon::verify::{WidthSummary, verify_all_stripes};
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_rdma::Fabric;
@@ -259,7 +259,7 @@ async fn verify_all_shards(session: &Session, fabric: Fabric) -> Result<()> {
         full_width_stripe_count: intact_stripe_count,
         max_missing_shards,
     } = session
-        .with_gateway(fabric, KeysConfig::default(), verify_all)
+        .with_gateway(fabric, KeysConfig::default(), verify_all_stripes)
         .await?;
     outln!(
         session,

@@ -175,8 +175,8 @@ fn print_groups(session: &Session, status: &MetadataStatus, locations: Option<&G
             format_replica_ids(&group_status.learners),
         ]
     };
-    let groups_json = status.group_statuses().map(|group| {
-        json!({ "group": group.group.0, "leader": status.leader_id(group.group), "voters": group.voters, "learners": group.learners })
+    let groups_json = status.group_statuses().map(|group_status| {
+        json!({ "group": group_status.group.0, "leader": status.leader_id(group_status.group), "voters": group_status.voters, "learners": group_status.learners })
     });
     session.set_result(json!({
         "groups": groups_json.collect::<Vec<_>>(), "move": locations::as_json(locations),
@@ -292,8 +292,9 @@ fn next_move(status: &MetadataStatus, source_replica_id: u64) -> Option<(MetaGro
         .iter()
         .map(|(_, replica_status)| replica_status.replica_id)
         .collect();
-    candidate_replica_ids.retain(|candidate| *candidate != source_replica_id);
-    candidate_replica_ids.sort_by_key(|candidate| (count_hosted_groups(*candidate), *candidate));
+    candidate_replica_ids.retain(|candidate_id| *candidate_id != source_replica_id);
+    candidate_replica_ids
+        .sort_by_key(|candidate_id| (count_hosted_groups(*candidate_id), *candidate_id));
     movable_groups
         .iter()
         .filter(|group_status| group_status.voters.contains(&source_replica_id))
@@ -302,7 +303,7 @@ fn next_move(status: &MetadataStatus, source_replica_id: u64) -> Option<(MetaGro
                 group_status.group,
                 *candidate_replica_ids
                     .iter()
-                    .find(|candidate| !group_status.voters.contains(candidate))?,
+                    .find(|candidate_id| !group_status.voters.contains(candidate_id))?,
             ))
         })
 }

@@ -151,7 +151,7 @@ async fn change_bucket_quota(
     let bucket = find_bucket(&config, bucket_name)?.id;
     let quota = update_quota(Quota::from_settings(&config.bucket_settings(bucket)));
     if !quota.is_unlimited() {
-        fetch_usage(metadata, &config, Some(bucket_name)).await?;
+        wait_for_usage_reports(metadata, &config, Some(bucket_name)).await?;
     }
     let quota_document = (!quota.is_unlimited()).then(|| quota.to_string());
     let change = BucketChange::Document {
@@ -188,7 +188,7 @@ async fn change_user_quota(
             .unwrap_or_default();
         let quota = update_quota(current_quota);
         if quota.max_bytes.is_some() || quota.max_objects.is_some() {
-            fetch_usage(metadata, &config, None).await?;
+            wait_for_usage_reports(metadata, &config, None).await?;
         }
         if quota == current_quota {
             return Ok(());
@@ -245,7 +245,7 @@ const USAGE_NOT_COUNTED_MESSAGE: &str = "bucket usage is still being counted, wh
 
 /// Returns the usage of all buckets, or only of `bucket_name`. Waits up to `USAGE_COUNT_TIMEOUT` for the
 /// initial usage count to finish.
-async fn fetch_usage(
+async fn wait_for_usage_reports(
     metadata: &Metadata,
     config: &Arc<Config>,
     bucket_name: Option<&BucketName>,
@@ -267,15 +267,15 @@ fn format_usage_with_limit(usage_text: String, limit_text: Option<String>) -> St
     )
 }
 
-fn usage_json((kind, name): (&str, &str), usage: Usage, quota: Quota) -> Value {
-    json!({ kind: name, "objects": usage.objects, "bytes": usage.bytes, "quota_objects": quota.max_objects, "quota_bytes": quota.max_bytes })
+fn usage_json((kind, subject_name): (&str, &str), usage: Usage, quota: Quota) -> Value {
+    json!({ kind: subject_name, "objects": usage.objects, "bytes": usage.bytes, "quota_objects": quota.max_objects, "quota_bytes": quota.max_bytes })
 }
 
-fn format_quota_row(name: String, usage: Usage, quota: Quota) -> Vec<String> {
+fn format_quota_row(subject_label: String, usage: Usage, quota: Quota) -> Vec<String> {
     let format_size = |bytes| ByteSize(bytes).to_string();
     let format_count = |number: u64| number.to_string();
     vec![
-        name,
+        subject_label,
         format_usage_with_limit(format_size(usage.bytes), quota.max_bytes.map(format_size)),
         format_usage_with_limit(
             format_count(usage.objects),
@@ -290,7 +290,7 @@ async fn print_quotas(
     subject: Option<&QuotaSubject>,
 ) -> Result<()> {
     let config = metadata.refresh_config().await?;
-    let usage_reports = fetch_usage(metadata, &config, None).await?;
+    let usage_reports = wait_for_usage_reports(metadata, &config, None).await?;
     let selected_owner_id = subject
         .and_then(|subject| subject.user.as_deref())
         .map(|user_name_or_key| resolve_owner_id(&config, user_name_or_key))
@@ -331,23 +331,26 @@ async fn print_quotas(
             .or_default()
             .push(report);
     });
-    for (owner_id, quota) in
-        Quota::user_quotas(&config.identities).filter(|(key, _)| is_selected(None, Some(key)))
+    for (owner_id, quota) in Quota::user_quotas(&config.identities)
+        .filter(|(owner_id, _)| is_selected(None, Some(owner_id)))
     {
-        let owned_buckets = reports_by_owner.remove(owner_id).unwrap_or_default();
-        let owner_usage = owned_buckets.iter().fold(Usage::default(), |sum, report| {
-            sum.saturating_add(report.usage)
-        });
+        let owned_bucket_reports = reports_by_owner.remove(owner_id).unwrap_or_default();
+        let owner_usage = owned_bucket_reports
+            .iter()
+            .fold(Usage::default(), |sum, report| {
+                sum.saturating_add(report.usage)
+            });
         let user_name = config
             .users
             .get(owner_id)
             .map_or(owner_id, |user| &user.display_name);
         let mut user_json = usage_json(("user", user_name), owner_usage, quota);
-        (user_json["owner"], user_json["buckets"]) = (json!(owner_id), json!(owned_buckets.len()));
+        (user_json["owner"], user_json["buckets"]) =
+            (json!(owner_id), json!(owned_bucket_reports.len()));
         user_json["quota_buckets"] = json!(quota.max_buckets);
         json_rows.push(user_json);
         let bucket_count_cell = format_usage_with_limit(
-            owned_buckets.len().to_string(),
+            owned_bucket_reports.len().to_string(),
             quota.max_buckets.map(|limit| limit.to_string()),
         );
         rows.push(
@@ -395,7 +398,8 @@ pub(super) async fn show_usage(session: &Session, arguments: UsageArguments) -> 
             bucket.owner,
         ]
     };
-    let usage_reports = fetch_usage(&metadata, &config, arguments.bucket.as_ref()).await?;
+    let usage_reports =
+        wait_for_usage_reports(&metadata, &config, arguments.bucket.as_ref()).await?;
     let report_to_json = |report: &BucketUsageReport| {
         let mut bucket_json = usage_json(
             ("bucket", report.bucket.name.as_str()),

@@ -103,7 +103,7 @@ pub(super) async fn run(session: &Session, command: ReplicaCommand) -> Result<()
             let remaining_voter_ids = voter_ids
                 .iter()
                 .copied()
-                .filter(|voter| *voter != old_replica_id);
+                .filter(|voter_id| *voter_id != old_replica_id);
             let new_voter_ids: BTreeSet<u64> =
                 remaining_voter_ids.chain([new_replica_id]).collect();
             // If the new replica is already a voter, the replacement only removes a voter. Reject
@@ -239,9 +239,9 @@ fn group_0_voter_ids(status: &MetadataStatus) -> Result<BTreeSet<u64>> {
 /// Whether the replica is a voter or learner in any group. After an interrupted change, it may be a
 /// member of only some groups.
 fn is_member(status: &MetadataStatus, replica_id: u64) -> bool {
-    status
-        .group_statuses()
-        .any(|group| group.voters.contains(&replica_id) || group.learners.contains(&replica_id))
+    status.group_statuses().any(|group_status| {
+        group_status.voters.contains(&replica_id) || group_status.learners.contains(&replica_id)
+    })
 }
 
 /// At feature level 1 (the oldest protocol version), fails if any replica other than `replica_id`
@@ -256,7 +256,7 @@ fn check_no_other_learner(
         return Ok(());
     }
     let mut learners = status.group_statuses().flat_map(|group| &group.learners);
-    match learners.find(|learner| **learner != replica_id) {
+    match learners.find(|learner_id| **learner_id != replica_id) {
         None => Ok(()),
         Some(learner_id) => bail!(
             "replica {learner_id} is still joining; wait until `tenfour status` shows it as a voter, or remove \
@@ -274,12 +274,14 @@ fn tolerated_failures_for_voter_count(voter_count: usize) -> usize {
 /// voter. Returns `None` if the remaining voters would have no live majority.
 fn tolerated_failures_without(status: &MetadataStatus, replica_id: u64) -> Option<usize> {
     let mut status_after = status.clone();
-    for group in status_after
+    for group_status in status_after
         .replicas
         .iter_mut()
         .flat_map(|(_, replica_status)| &mut replica_status.groups)
     {
-        group.voters.retain(|voter| *voter != replica_id);
+        group_status
+            .voters
+            .retain(|voter_id| *voter_id != replica_id);
     }
     status_after.tolerated_failures()
 }

@@ -234,8 +234,8 @@ async fn retry_failed_versions(metadata: &Metadata, bucket_id: BucketId) -> Resu
                 change,
             )
         });
-        for reply in try_join_all(retries).await? {
-            match reply {
+        for retry_result in try_join_all(retries).await? {
+            match retry_result {
                 Ok(_) => queued_count += 1,
                 Err(IndexRejection::NoSuchVersion) => {}
                 Err(rejection) => bail!("failed to requeue a version for replication: {rejection}"),

@@ -28,8 +28,8 @@ const REPAIR_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 pub async fn run(session: &Session, should_wait: bool) -> Result<()> {
     let metadata = session.metadata().await?;
     let totals_before = total_progress(&fetch_cluster_status(&metadata).await?);
-    let scrub_id = match metadata.cluster_command(ClusterCommand::Scrub).await? {
-        Ok(ClusterSuccess::ScrubRequestNumber(scrub_id)) => scrub_id,
+    let scrub_request_number = match metadata.cluster_command(ClusterCommand::Scrub).await? {
+        Ok(ClusterSuccess::ScrubRequestNumber(scrub_request_number)) => scrub_request_number,
         Ok(response) => {
             bail!("unexpected response from the metadata service to a scrub request: {response:?}")
         }
@@ -42,22 +42,22 @@ pub async fn run(session: &Session, should_wait: bool) -> Result<()> {
         );
         return Ok(());
     }
-    let totals_after_scrub = wait_for_scrub(session, &metadata, scrub_id).await?;
-    let totals_after = wait_for_repair(&metadata, totals_after_scrub).await?;
+    let totals_after_scrub = wait_for_scrub(session, &metadata, scrub_request_number).await?;
+    let totals_after_repair = wait_for_repair(&metadata, totals_after_scrub).await?;
     let (bad_count, intact_count) = (
-        bad_shards(&totals_after).saturating_sub(bad_shards(&totals_before)),
-        totals_after
+        bad_shards(&totals_after_repair).saturating_sub(bad_shards(&totals_before)),
+        totals_after_repair
             .intact_shards
             .saturating_sub(totals_before.intact_shards),
     );
     outln!(
         session,
         "{intact_count} shards are intact, {bad_count} were bad: {}",
-        describe_damage(&totals_before, &totals_after)
+        describe_damage(&totals_before, &totals_after_repair)
     );
     let down_nodes = down_node_ids(&fetch_cluster_status(&metadata).await?);
     session.set_result(json!({
-        "intact_shards": intact_count, "bad_shards": bad_count, "unrepaired_shards": totals_after.pending_rebuilds, "nodes_down": down_nodes,
+        "intact_shards": intact_count, "bad_shards": bad_count, "unrepaired_shards": totals_after_repair.pending_rebuilds, "nodes_down": down_nodes,
     }));
     if !down_nodes.is_empty() {
         outln!(
@@ -66,7 +66,7 @@ pub async fn run(session: &Session, should_wait: bool) -> Result<()> {
             down_nodes.join(", ")
         );
     }
-    match totals_after.pending_rebuilds {
+    match totals_after_repair.pending_rebuilds {
         0 => Ok(()),
         unrepaired_count => {
             bail!(
@@ -77,12 +77,12 @@ pub async fn run(session: &Session, should_wait: bool) -> Result<()> {
     }
 }
 
-/// Waits until every node that is up has completed the scrub request numbered `scrub_id`. Returns
+/// Waits until every node that is up has completed the scrub request numbered `scrub_request_number`. Returns
 /// the scrub counters, summed over all nodes.
 async fn wait_for_scrub(
     session: &Session,
     metadata: &Metadata,
-    scrub_id: u64,
+    scrub_request_number: u64,
 ) -> Result<ScrubProgress> {
     loop {
         let status = fetch_cluster_status(metadata).await?;
@@ -90,7 +90,7 @@ async fn wait_for_scrub(
             status
                 .scrub
                 .get(node_id)
-                .is_some_and(|progress| progress.completed_request >= scrub_id)
+                .is_some_and(|progress| progress.completed_request >= scrub_request_number)
         };
         let up_node_ids = status
             .map
@@ -98,10 +98,10 @@ async fn wait_for_scrub(
             .iter()
             .filter(|(_, node)| node.state == NodeState::Up)
             .map(|(id, _)| id);
-        let (finished_nodes, pending_nodes): (Vec<NodeId>, Vec<NodeId>) =
+        let (finished_node_ids, pending_node_ids): (Vec<NodeId>, Vec<NodeId>) =
             up_node_ids.copied().partition(has_finished_scrub);
         let totals = total_progress(&status);
-        if pending_nodes.is_empty() {
+        if pending_node_ids.is_empty() {
             return Ok(totals);
         }
         session.report_progress(|| {
@@ -109,8 +109,8 @@ async fn wait_for_scrub(
                 "{} of {} read, {} nodes done, {} remaining, {} bad shards",
                 ByteSize(totals.bytes_read),
                 ByteSize(totals.bytes_to_read),
-                finished_nodes.len(),
-                pending_nodes.len(),
+                finished_node_ids.len(),
+                pending_node_ids.len(),
                 totals.pending_rebuilds
             )
         });

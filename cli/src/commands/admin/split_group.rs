@@ -126,10 +126,14 @@ fn print_groups(
     session.set_result(json!({ "groups": groups_json, "split_above": split_status.objects_max, "split": splitting::as_json(split_status) }));
     let format_row = |group_id: &MetaGroupId| {
         let slot_count = count_key_slots(group_id);
-        let object_count = object_counts
+        let object_count_text = object_counts
             .get(group_id)
             .map_or("being counted".to_owned(), u64::to_string);
-        vec![group_id.0.to_string(), object_count, slot_count.to_string()]
+        vec![
+            group_id.0.to_string(),
+            object_count_text,
+            slot_count.to_string(),
+        ]
     };
     let rows: Vec<_> = metadata.index_groups().iter().map(format_row).collect();
     session.print_table(&["group", "objects", "key slots"], &rows);
@@ -204,8 +208,13 @@ mod tests {
             parents: [(MetaGroupId(3), MetaGroupId(1))].into(),
             ..SplitHistory::default()
         };
-        let is_complete = |(parent, child)| {
-            ensure_not_cancelled(&history, MetaGroupId(parent), MetaGroupId(child)).is_ok()
+        let is_complete = |(parent_number, child_number)| {
+            ensure_not_cancelled(
+                &history,
+                MetaGroupId(parent_number),
+                MetaGroupId(child_number),
+            )
+            .is_ok()
         };
         assert_eq!(
             [(1, 3), (1, 4), (2, 3)].map(is_complete),

@@ -54,7 +54,7 @@ pub(super) async fn run(session: &Session, command: TokenCommand) -> Result<()> 
                 now_ms(),
             );
             let expires_at_ms = current_time_ms.saturating_add(lifetime.0.as_millis() as u64);
-            let new_stored_token = TokenRecord {
+            let new_token_record = TokenRecord {
                 created_ms: current_time_ms,
                 until_ms: expires_at_ms,
                 roles,
@@ -62,11 +62,11 @@ pub(super) async fn run(session: &Session, command: TokenCommand) -> Result<()> 
             update_documents(&metadata, |config| {
                 let expired_tokens = tokens::list_records(config)
                     .into_iter()
-                    .filter(|(_, stored_token)| stored_token.until_ms <= current_time_ms);
+                    .filter(|(_, token_record)| token_record.until_ms <= current_time_ms);
                 let expired_token_removals =
                     expired_tokens.map(|(token_id, _)| tokens::document_update(token_id, None));
                 expired_token_removals
-                    .chain([tokens::document_update(token.id(), Some(&new_stored_token))])
+                    .chain([tokens::document_update(token.id(), Some(&new_token_record))])
                     .collect::<Result<DocumentUpdates>>()
             })
             .await?;
@@ -86,27 +86,30 @@ pub(super) async fn run(session: &Session, command: TokenCommand) -> Result<()> 
             );
         }
         TokenCommand::List => {
-            let format_row = |(token_id, token): (u64, TokenRecord)| {
-                let expiry_text = match token.until_ms.checked_sub(now_ms()) {
+            let format_row = |(token_id, token_record): (u64, TokenRecord)| {
+                let expiry_text = match token_record.until_ms.checked_sub(now_ms()) {
                     Some(remaining_ms) if remaining_ms > 0 => {
                         format!("in {}", format_elapsed(remaining_ms / 1000))
                     }
                     _ => "expired".to_owned(),
                 };
-                let created_text = format!("{} ago", format_age_since(token.created_ms));
+                let created_text = format!("{} ago", format_age_since(token_record.created_ms));
                 vec![
                     format!("{token_id:016x}"),
                     created_text,
                     expiry_text,
-                    token.roles.join(" "),
+                    token_record.roles.join(" "),
                 ]
             };
-            let all_tokens = tokens::list_records(&*metadata.refresh_config().await?);
-            let token_to_json = |(id, token): (&u64, &TokenRecord)| json!({ "id": format!("{id:016x}"), "created": iso_date(token.created_ms), "expires": iso_date(token.until_ms), "roles": token.roles });
-            session.set_result(all_tokens.iter().map(token_to_json).collect());
+            let token_records = tokens::list_records(&*metadata.refresh_config().await?);
+            let token_to_json = |(token_id, token_record): (&u64, &TokenRecord)| json!({ "id": format!("{token_id:016x}"), "created": iso_date(token_record.created_ms), "expires": iso_date(token_record.until_ms), "roles": token_record.roles });
+            session.set_result(token_records.iter().map(token_to_json).collect());
             session.print_table(
                 &["token", "created", "expires", "roles"],
-                &all_tokens.into_iter().map(format_row).collect::<Vec<_>>(),
+                &token_records
+                    .into_iter()
+                    .map(format_row)
+                    .collect::<Vec<_>>(),
             );
         }
         TokenCommand::Revoke { token, .. } => {

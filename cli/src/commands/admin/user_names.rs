@@ -48,15 +48,15 @@ fn resolve_access_keys(config: &Config, name_or_key: &str) -> Result<Vec<String>
             matching_access_keys.join(", ")
         ),
     }
-    let is_deleted = |key: &String| {
+    let is_retired = |key: &String| {
         directory
             .user_for_key(key)
             .is_some_and(|user| user.is_retired_key(key))
     };
-    let (deleted_keys, current_keys): (Vec<_>, Vec<_>) =
-        matching_access_keys.into_iter().partition(is_deleted);
+    let (retired_keys, current_keys): (Vec<_>, Vec<_>) =
+        matching_access_keys.into_iter().partition(is_retired);
     Ok(if current_keys.is_empty() {
-        deleted_keys
+        retired_keys
     } else {
         current_keys
     })

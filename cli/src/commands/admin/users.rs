@@ -222,10 +222,12 @@ async fn commit_identity_change(
             expected_revision: config.identities.revision,
             ..build_change(&config)?
         };
-        let batch_command = ClusterCommand::ChangeIdentities {
+        let change_identities_command = ClusterCommand::ChangeIdentities {
             change: identity_change.clone(),
         };
-        if metadata.refresh_level().await?.level < CLUSTER_COMMAND_COUNTS.level_of(&batch_command) {
+        if metadata.refresh_level().await?.level
+            < CLUSTER_COMMAND_COUNTS.level_of(&change_identities_command)
+        {
             let put_commands = identity_change
                 .put_users
                 .into_iter()
@@ -238,7 +240,7 @@ async fn commit_identity_change(
             }
             return Ok(());
         }
-        match metadata.cluster_command(batch_command).await? {
+        match metadata.cluster_command(change_identities_command).await? {
             Ok(_) => return Ok(()),
             Err(ClusterRejection::IdentitiesChanged) => {}
             // The metadata service also returns `TooManyBuckets` when there are too many users or
@@ -303,10 +305,10 @@ async fn list_users(session: &Session) -> Result<()> {
         .chain(keyless_rows)
         .collect();
     let row_to_json = |row: &Vec<String>| {
-        let cell = |column_index: usize| row.get(column_index).filter(|text| *text != "-");
+        let nonempty_cell = |column_index: usize| row.get(column_index).filter(|text| *text != "-");
         json!({
-            "name": row.first(), "access_key": cell(1), "state": cell(2), "kind": cell(4), "last_used": cell(5),
-            "buckets": cell(3).and_then(|count| count.parse::<u64>().ok()),
+            "name": row.first(), "access_key": nonempty_cell(1), "state": nonempty_cell(2), "kind": nonempty_cell(4), "last_used": nonempty_cell(5),
+            "buckets": nonempty_cell(3).and_then(|count| count.parse::<u64>().ok()),
         })
     };
     session.set_result(rows.iter().map(row_to_json).collect());
@@ -352,11 +354,11 @@ async fn fetch_last_used_times_in_group(
     group_id: MetaGroupId,
     access_keys: Vec<ObjectKey>,
 ) -> Vec<(String, String)> {
-    let query_last_use = |key: ObjectKey| async move {
+    let query_last_use = |access_key: ObjectKey| async move {
         let response = metadata
-            .query(group_id, key_usage::last_use_query(&key))
+            .query(group_id, key_usage::last_use_query(&access_key))
             .await;
-        response.map(|response| (key, key_usage::parse_last_use(response.response)))
+        response.map(|response| (access_key, key_usage::parse_last_use(response.response)))
     };
     let mut responses = pin!(
         futures::stream::iter(access_keys)
@@ -364,11 +366,11 @@ async fn fetch_last_used_times_in_group(
             .buffered(QUERY_CONCURRENCY)
     );
     let mut last_used_times = Vec::new();
-    while let Some(Ok((key, last_use))) = responses.next().await {
+    while let Some(Ok((access_key, last_use))) = responses.next().await {
         if let Some(last_use) = last_use {
             // Omit the seconds, because the recorded time is accurate only to 15 minutes.
             let date = iso_date(last_use.used_at_ms / 60_000 * 60_000).replace(":00.000Z", "Z");
-            last_used_times.push((key.as_str().to_owned(), date));
+            last_used_times.push((access_key.as_str().to_owned(), date));
         }
     }
     last_used_times
@@ -518,7 +520,7 @@ async fn set_user_enabled(session: &Session, access_key: &str, should_enable: bo
         let is_affected = |user: &&User| {
             user.access_key == access_key
                 || user_to_disable
-                    .is_some_and(|disabled_user| disabled_user.keys.contains_key(&user.access_key))
+                    .is_some_and(|key_holder| key_holder.keys.contains_key(&user.access_key))
         };
         let affected_users = config.users.values().filter(is_affected).cloned();
         let put_users = affected_users

@@ -75,7 +75,7 @@ async fn start_import(
     let source_client = remote
         .create_client(&Backend::keys(gateway), &config)
         .await?;
-    let source = S3Bucket {
+    let source_bucket = S3Bucket {
         client: &source_client,
         name: &source_bucket_name,
     };
@@ -93,7 +93,10 @@ async fn start_import(
             .downcast_ref::<RemoteError>()
             .is_some_and(RemoteError::is_transient)
     };
-    let is_versioned = match (probe_source(source, existing_bucket).await, &running_import) {
+    let is_versioned = match (
+        probe_source(source_bucket, existing_bucket).await,
+        &running_import,
+    ) {
         // Tolerate an outage of the source, so that a running import's bandwidth and concurrency
         // can still be changed.
         (Err(error), Some(import)) if is_source_outage(&error) => import.settings.is_versioned,
@@ -139,10 +142,14 @@ async fn start_import(
         if existing_bucket.is_none() {
             create_bucket(gateway, bucket_name, arguments.owner.as_deref()).await?;
         }
-        bucket_setting_outcomes =
-            copy_source_bucket_settings(gateway, source, bucket_name, &existing_bucket_settings)
-                .await
-                .context("failed to copy the bucket's settings; the import has not started")?;
+        bucket_setting_outcomes = copy_source_bucket_settings(
+            gateway,
+            source_bucket,
+            bucket_name,
+            &existing_bucket_settings,
+        )
+        .await
+        .context("failed to copy the bucket's settings; the import has not started")?;
     }
     import_settings.has_opaque_etags |= arguments.opaque_etags;
     import_settings.concurrency = arguments.concurrency.unwrap_or(import_settings.concurrency);
@@ -206,7 +213,7 @@ async fn start_import(
 fn resolve_source(
     config: &Config,
     source_argument: &str,
-    default_bucket: &BucketName,
+    default_bucket_name: &BucketName,
 ) -> Result<(Remote, String)> {
     let mut matching_remotes = Remote::list(config).into_iter().filter_map(|remote| {
         let path = [&remote.name, &remote.endpoint.url]
@@ -219,7 +226,9 @@ fn resolve_source(
         Some((remote, path.trim_matches('/')))
     });
     let Some((remote, bucket_name)) = matching_remotes.next() else {
-        bail!("--from does not match any configured remote: add the remote with `tenfour remote add`");
+        bail!(
+            "--from does not match any configured remote: add the remote with `tenfour remote add`"
+        );
     };
     if matching_remotes.next().is_some() {
         bail!("several remotes have the URL given in --from: use --from REMOTE/BUCKET");
@@ -234,34 +243,39 @@ fn resolve_source(
         );
     }
     let bucket_name = if bucket_name.is_empty() {
-        default_bucket.as_str()
+        default_bucket_name.as_str()
     } else {
         bucket_name
     };
     Ok((remote, bucket_name.to_owned()))
 }
 
-/// Checks that the source bucket can be listed, and that it is not `destination` itself. Returns
+/// Checks that the source bucket can be listed, and that it is not `destination_bucket` itself. Returns
 /// whether the source is versioned.
-async fn probe_source(source: S3Bucket<'_>, destination: Option<&Bucket>) -> Result<bool> {
-    if let Some(destination) = destination {
-        let request = source.client.request(Method::GET, source.name, "");
+async fn probe_source(
+    source_bucket: S3Bucket<'_>,
+    destination_bucket: Option<&Bucket>,
+) -> Result<bool> {
+    if let Some(destination_bucket) = destination_bucket {
+        let request = source_bucket
+            .client
+            .request(Method::GET, source_bucket.name, "");
         let response = request
             .query("versioning", "")
             .send_ignoring_status()
             .await?;
-        if response.header(FINGERPRINT_HEADER) == Some(&bucket_fingerprint(destination)) {
+        if response.header(FINGERPRINT_HEADER) == Some(&bucket_fingerprint(destination_bucket)) {
             bail!("a bucket cannot be imported from itself");
         }
     }
-    let is_versioned = source.is_versioned().await?;
-    source
+    let is_versioned = source_bucket.is_versioned().await?;
+    source_bucket
         .client
         .list(
-            source.name,
+            source_bucket.name,
             &ListQuery {
                 with_versions: is_versioned,
-                limit: 1,
+                max_keys: 1,
                 is_for_import: true,
                 ..ListQuery::default()
             },
@@ -274,7 +288,7 @@ async fn probe_source(source: S3Bucket<'_>, destination: Option<&Bucket>) -> Res
 /// loopback, and applies the settings by sending it S3 requests.
 async fn copy_source_bucket_settings(
     gateway: &Gateway,
-    source: S3Bucket<'_>,
+    source_bucket: S3Bucket<'_>,
     bucket_name: &BucketName,
     existing_settings: &BucketSettings,
 ) -> Result<Vec<SettingOutcome>> {
@@ -297,12 +311,12 @@ async fn copy_source_bucket_settings(
         &root.access_key,
     )?;
     let client = RemoteClient::new(endpoint, &root.secret_key)?;
-    let destination = S3Bucket {
+    let destination_bucket = S3Bucket {
         client: &client,
         name: bucket_name.as_str(),
     };
     tokio::select! {
-        outcomes = copy_settings(source, destination, existing_settings) => Ok(outcomes?),
+        outcomes = copy_settings(source_bucket, destination_bucket, existing_settings) => Ok(outcomes?),
         () = server.run(std::future::pending()) => bail!("the temporary S3 server that applies the bucket's settings stopped unexpectedly"),
     }
 }

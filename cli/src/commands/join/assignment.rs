@@ -29,8 +29,8 @@ pub struct JoinOptions {
     /// there runs only a storage node.
     pub roles: Vec<String>,
     /// Disk directories. If empty, the defaults from the `[node]` section of `cluster.toml` apply.
-    pub disks: Vec<String>,
-    pub capacity: Option<ByteSize>,
+    pub disk_dirs: Vec<String>,
+    pub capacity_per_disk: Option<ByteSize>,
     /// The host that the machine replaces: a host name, a host id, or a metadata replica id.
     pub host_to_replace: Option<String>,
 }
@@ -102,7 +102,7 @@ pub fn assign_host(
 ) -> Result<HostAssignment> {
     let mut joined_host_sections = host_sections(config);
     joined_host_sections.retain(|id, _| !used_ids.is_host_removed(*id));
-    reject_duplicate_name(&joined_host_sections, used_ids, options)?;
+    reject_duplicate_host_name(&joined_host_sections, used_ids, options)?;
     let ids_in_base_config: BTreeSet<u32> =
         SharedConfig::from_table(parse_table(base_config_text)?).map_or_else(
             |_| BTreeSet::new(),
@@ -110,11 +110,11 @@ pub fn assign_host(
         );
     joined_host_sections.retain(|id, _| !ids_in_base_config.contains(id));
     // If an earlier join under this name was interrupted, reuse its host id.
-    let resumed_entry = joined_host_sections.iter().find(|(id, section)| {
+    let interrupted_join = joined_host_sections.iter().find(|(id, section)| {
         !used_ids.is_host_id_used(**id) && section_has_host_name(section, &options.host_name)
     });
-    let resumed_id = resumed_entry.map(|(id, _)| *id);
-    resumed_id
+    let resumed_host_id = interrupted_join.map(|(id, _)| *id);
+    resumed_host_id
         .iter()
         .for_each(|id| drop(joined_host_sections.remove(id)));
     let config_text = joined_host_sections.values().fold(
@@ -152,7 +152,7 @@ pub fn assign_host(
                 host.id
             );
         }
-        if !options.roles.is_empty() || !options.disks.is_empty() {
+        if !options.roles.is_empty() || !options.disk_dirs.is_empty() {
             bail!(
                 "cluster.toml already defines what {} runs: omit --roles and --disks",
                 host.name
@@ -175,7 +175,7 @@ pub fn assign_host(
     let free_host_id = (max_host_id + 1..HOST_ID_LIMIT)
         .chain(1..=max_host_id)
         .find(|id| !listed_host_ids.contains(id) && !used_ids.is_host_id_used(*id));
-    let host_id = resumed_id
+    let host_id = resumed_host_id
         .or(free_host_id)
         .context("cannot assign a host id: the cluster already has the maximum of 999 hosts")?;
     let section = build_host_section(host_id, options, replaced_host.as_ref());
@@ -188,15 +188,15 @@ pub fn assign_host(
 
 /// Fails if a machine at another address is already joining under the same host name. Otherwise
 /// both machines would get the same host id, and thus the same disk ids.
-fn reject_duplicate_name(
+fn reject_duplicate_host_name(
     joined_host_sections: &BTreeMap<u32, String>,
     used_ids: &UsedIds,
     options: &JoinOptions,
 ) -> Result<()> {
-    let is_pending_with_same_name = |(id, section): &(&u32, &String)| {
+    let is_joining_with_same_name = |(id, section): &(&u32, &String)| {
         !used_ids.is_host_id_used(**id) && section_has_host_name(section, &options.host_name)
     };
-    let Some((host_id, section)) = joined_host_sections.iter().find(is_pending_with_same_name)
+    let Some((host_id, section)) = joined_host_sections.iter().find(is_joining_with_same_name)
     else {
         return Ok(());
     };
@@ -226,9 +226,9 @@ fn host_option(section_text: &str, option_name: &str) -> Option<String> {
         .map(str::to_owned)
 }
 
-fn section_has_host_name(section_text: &str, name: &str) -> bool {
+fn section_has_host_name(section_text: &str, host_name: &str) -> bool {
     host_option(section_text, "name")
-        .is_some_and(|section_host_name| section_host_name.eq_ignore_ascii_case(name))
+        .is_some_and(|section_host_name| section_host_name.eq_ignore_ascii_case(host_name))
 }
 
 fn find_replaced_host(
@@ -315,14 +315,14 @@ fn build_host_section(
     }
     if is_role_requested("node") || options.roles.is_empty() {
         let disk_list = options
-            .disks
+            .disk_dirs
             .iter()
             .map(|dir| toml_string(dir))
             .collect::<Vec<_>>()
             .join(", ");
         let disks_option = (!disk_list.is_empty()).then(|| format!("disks = [{disk_list}]"));
         let capacity_option = options
-            .capacity
+            .capacity_per_disk
             // Use the serialized form, because `Display` rounds the size.
             .and_then(|capacity| Value::try_from(capacity).ok())
             .map(|capacity| format!("capacity = {capacity}"));
@@ -369,9 +369,9 @@ mod tests {
         }
     }
 
-    fn join_options(name: &str, roles: &[&str], host_to_replace: Option<&str>) -> JoinOptions {
+    fn join_options(host_name: &str, roles: &[&str], host_to_replace: Option<&str>) -> JoinOptions {
         JoinOptions {
-            host_name: name.to_owned(),
+            host_name: host_name.to_owned(),
             address: "10.0.0.9".to_owned(),
             roles: roles.iter().map(|role| (*role).to_owned()).collect(),
             host_to_replace: host_to_replace.map(str::to_owned),
@@ -433,7 +433,7 @@ mod tests {
             .collect();
         assert_eq!(ids_and_names, [(5, "new-a"), (6, "new-b")]);
         let node_config: NodeFile = shared_config
-            .process_config(&shared_config.hosts[4], "node")
+            .expand_process_config(&shared_config.hosts[4], "node")
             .unwrap()
             .try_into()
             .unwrap();
@@ -493,7 +493,7 @@ mod tests {
             let shared_config =
                 SharedConfig::from_table(assignment.config_text.parse().unwrap()).unwrap();
             let process_config = shared_config
-                .process_config(shared_config.find_host(name).unwrap(), "meta")
+                .expand_process_config(shared_config.find_host(name).unwrap(), "meta")
                 .unwrap();
             let replica_config: MetaFile = process_config.try_into().unwrap();
             assert_eq!(

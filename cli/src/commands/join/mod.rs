@@ -294,7 +294,7 @@ fn print_next_steps(
 ) {
     let displayed_config_path = config_path.display();
     match shared_config
-        .process_config(host, "meta")
+        .expand_process_config(host, "meta")
         .map(|process_config| process_config.get("replaces").cloned())
     {
         Ok(Some(replaced_replica_id)) => {
@@ -332,8 +332,8 @@ impl JoinArguments {
             address: self.own_address.clone().unwrap_or_default(),
             rack: self.rack.clone(),
             roles,
-            disks: self.disks.clone(),
-            capacity: self.capacity,
+            disk_dirs: self.disks.clone(),
+            capacity_per_disk: self.capacity,
             host_to_replace: self.replace.clone(),
         })
     }
@@ -364,7 +364,7 @@ async fn connect_to_metadata(
         .metadata
         .iter()
         .filter(|address| *address != replica_address);
-    let metadata_config = MetadataClientOptions {
+    let client_options = MetadataClientOptions {
         cluster: cluster_section.cluster_id()?,
         cluster_key: ClusterKey::from_hex(&bundle.cluster_key)?,
         replica_addresses: [replica_address]
@@ -374,7 +374,7 @@ async fn connect_to_metadata(
             .collect(),
         timeout: Duration::from_secs(10),
     };
-    Metadata::connect(metadata_config)
+    Metadata::connect(client_options)
         .await
         .context("failed to connect to the metadata service with the cluster key")
 }
@@ -405,10 +405,10 @@ async fn register_host(
         let config = metadata.refresh_config().await?;
         let assignment = assign_host(base_config_text, &config, &used_ids, options)?;
         let Some(host_section) = &assignment.added_section else {
-            check_and_prepare_host(&assignment, config_dir)?;
+            validate_and_create_dirs(&assignment, config_dir)?;
             return Ok(assignment);
         };
-        check_and_prepare_host(&assignment, config_dir)?;
+        validate_and_create_dirs(&assignment, config_dir)?;
         if try_update_documents(
             metadata,
             &config,
@@ -429,7 +429,7 @@ async fn register_host(
 
 /// Checks that the host's process configurations are valid and that its disks are mounted. Then
 /// creates the missing disk directories.
-fn check_and_prepare_host(assignment: &HostAssignment, config_dir: &Path) -> Result<()> {
+fn validate_and_create_dirs(assignment: &HostAssignment, config_dir: &Path) -> Result<()> {
     let shared_config = SharedConfig::from_table(assignment.config_text.parse()?)?;
     let this_host = shared_config
         .hosts
@@ -438,7 +438,7 @@ fn check_and_prepare_host(assignment: &HostAssignment, config_dir: &Path) -> Res
         .context("this host is missing from the updated cluster configuration")?;
     if this_host.roles().any(|role| role == "meta") {
         let replica_config: MetaFile = shared_config
-            .process_config(this_host, "meta")?
+            .expand_process_config(this_host, "meta")?
             .try_into()
             .context("invalid metadata replica configuration")?;
         require_disk_mounted(&replica_config.dir)?;
@@ -446,7 +446,7 @@ fn check_and_prepare_host(assignment: &HostAssignment, config_dir: &Path) -> Res
     if !this_host.roles().any(|role| role == "node") {
         return Ok(());
     }
-    let process_config = shared_config.process_config(this_host, "node")?;
+    let process_config = shared_config.expand_process_config(this_host, "node")?;
     if !process_config.contains_key("target") {
         bail!(
             "cluster.toml lists no disks for this host's node: pass --disks \

@@ -74,7 +74,7 @@ pub(super) fn to_api_request(mut matches: &ArgMatches) -> Result<(String, Map<St
         (command, matches) = (selected_subcommand, subcommand_matches);
         command_path.push(subcommand_name);
     }
-    let mut fields = Map::new();
+    let mut json_arguments = Map::new();
     for argument in command_specific_arguments(command) {
         let argument_id = argument.get_id().as_str();
         if matches!(
@@ -96,18 +96,18 @@ pub(super) fn to_api_request(mut matches: &ArgMatches) -> Result<(String, Map<St
             () if is_list(argument) => json!(values),
             () => json!(values.first()),
         };
-        fields.insert(field_name(argument), value);
+        json_arguments.insert(field_name(argument), value);
     }
-    Ok((command_path.join("/"), fields))
+    Ok((command_path.join("/"), json_arguments))
 }
 
 /// Converts a command's JSON arguments to command-line words. Each value is passed as
 /// `--name=value` or after `--`, so that it cannot be mistaken for an option.
 pub(super) fn to_command_line(
     command: &Command,
-    fields: &Map<String, Value>,
+    json_arguments: &Map<String, Value>,
 ) -> Result<Vec<String>, String> {
-    if let Some(name) = fields
+    if let Some(name) = json_arguments
         .keys()
         .find(|name| api_arguments(command).all(|argument| field_name(argument) != **name))
     {
@@ -117,7 +117,7 @@ pub(super) fn to_command_line(
     let mut omitted_positional_name = None;
     for argument in api_arguments(command) {
         let name = field_name(argument);
-        let values = match fields.get(&name) {
+        let values = match json_arguments.get(&name) {
             Some(Value::Array(values)) if is_list(argument) => values.as_slice(),
             None | Some(Value::Null) => &[],
             Some(value) => std::slice::from_ref(value),

@@ -15,8 +15,8 @@ pub(super) struct AwsCredentials {
 pub(super) struct AwsSettings {
     profile_name: String,
     credentials: Option<AwsCredentials>,
-    pub(super) endpoint: Option<String>,
-    pub(super) ca_bundle: Option<PathBuf>,
+    pub(super) endpoint_url: Option<String>,
+    pub(super) ca_bundle_path: Option<PathBuf>,
 }
 
 impl AwsSettings {
@@ -54,11 +54,11 @@ impl AwsSettings {
             }
         }
         let read_profile_option = |name: &str| profile_options.get(&name.to_lowercase()).cloned();
-        let credentials_from = |lookup: &dyn Fn(&str) -> Option<String>| {
+        let credentials_from = |lookup_value: &dyn Fn(&str) -> Option<String>| {
             Some(AwsCredentials {
-                access_key: lookup("AWS_ACCESS_KEY_ID")?,
-                secret_key: lookup("AWS_SECRET_ACCESS_KEY")?,
-                session_token: lookup("AWS_SESSION_TOKEN"),
+                access_key: lookup_value("AWS_ACCESS_KEY_ID")?,
+                secret_key: lookup_value("AWS_SECRET_ACCESS_KEY")?,
+                session_token: lookup_value("AWS_SESSION_TOKEN"),
             })
         };
         // Ignore the keys of a profile with `role_arn`: they are meant only for assuming that role.
@@ -70,8 +70,8 @@ impl AwsSettings {
             credentials: credentials_from(&read_env_var)
                 .filter(|_| profile_argument.is_none())
                 .or(profile_credentials),
-            endpoint: endpoint_from_environment.or_else(|| read_profile_option("endpoint_url")),
-            ca_bundle: read_env_var("AWS_CA_BUNDLE")
+            endpoint_url: endpoint_from_environment.or_else(|| read_profile_option("endpoint_url")),
+            ca_bundle_path: read_env_var("AWS_CA_BUNDLE")
                 .or_else(|| read_profile_option("ca_bundle"))
                 .map(PathBuf::from),
             profile_name,
@@ -122,8 +122,8 @@ mod tests {
 
     #[test]
     fn settings_precedence_matches_aws_cli() {
-        let home = tempfile::tempdir().unwrap();
-        let aws_dir = home.path().join(".aws");
+        let home_dir = tempfile::tempdir().unwrap();
+        let aws_dir = home_dir.path().join(".aws");
         std::fs::create_dir(&aws_dir).unwrap();
         let profile_section = |name: &str| {
             format!("[{name}]\naws_access_key_id = {name}-key\naws_secret_access_key = s\n")
@@ -135,18 +135,19 @@ mod tests {
         .unwrap();
         let config_text = "[profile ops]\nendpoint_url = http://a\ns3 =\n  endpoint_url = http://b\n[profile role]\nrole_arn = r\n";
         std::fs::write(aws_dir.join("config"), config_text).unwrap();
-        let load_key_and_endpoint = |profile, env_vars: &[(&str, &str)]| {
+        let load_key_and_endpoint = |profile_argument, env_vars: &[(&str, &str)]| {
             let mut env_vars = BTreeMap::from_iter(env_vars.iter().copied());
-            env_vars.insert("HOME", home.path().to_str().unwrap());
-            let settings =
-                AwsSettings::load(profile, |name| env_vars.get(name).map(ToString::to_string))
-                    .unwrap();
+            env_vars.insert("HOME", home_dir.path().to_str().unwrap());
+            let settings = AwsSettings::load(profile_argument, |name| {
+                env_vars.get(name).map(ToString::to_string)
+            })
+            .unwrap();
             (
                 settings
                     .credentials
                     .map(|credentials| credentials.access_key)
                     .unwrap_or_default(),
-                settings.endpoint,
+                settings.endpoint_url,
             )
         };
         let environment_keys = [

@@ -20,7 +20,7 @@ use tenfour_daemon::process::gateway::GatewayCommandContext;
 const GET_CLUSTER_ACTION: &str = "tenfour:GetCluster";
 const UPDATE_CLUSTER_ACTION: &str = "tenfour:UpdateCluster";
 /// Arguments whose values must not be logged.
-const SECRET_FIELDS: [&str; 2] = ["secret_key", "token"];
+const SECRET_ARGUMENTS: [&str; 2] = ["secret_key", "token"];
 
 /// Returns the IAM action that a command requires, or `None` if the admin API does not offer the
 /// command. When run without arguments, some commands show a setting instead of changing it. They
@@ -77,28 +77,29 @@ fn additional_iam_actions(command_path: &str) -> &'static [&'static str] {
 
 /// Returns the commands that have no subcommands, each with its path.
 fn leaf_commands(command: &Command) -> Vec<(String, &Command)> {
-    let mut leaves = Vec::new();
+    let mut paths_and_commands = Vec::new();
     for child in command.get_subcommands() {
         let name = child.get_name();
-        let descendants = leaf_commands(child).into_iter();
-        leaves.extend(descendants.map(|(subpath, leaf)| (format!("{name}/{subpath}"), leaf)));
-        leaves.extend((!child.has_subcommands()).then(|| (name.to_owned(), child)));
+        let child_leaf_commands = leaf_commands(child).into_iter();
+        paths_and_commands
+            .extend(child_leaf_commands.map(|(subpath, leaf)| (format!("{name}/{subpath}"), leaf)));
+        paths_and_commands.extend((!child.has_subcommands()).then(|| (name.to_owned(), child)));
     }
-    leaves
+    paths_and_commands
 }
 
 /// Parses an admin API call. Returns the operation and the IAM action that it requires.
 fn parse_api_call(
     command_path: &str,
-    fields: &Map<String, Value>,
+    json_arguments: &Map<String, Value>,
 ) -> Result<(Operation, &'static str), InvalidCommand> {
-    let action =
-        required_iam_action(command_path, !fields.is_empty()).ok_or(InvalidCommand::Unknown)?;
+    let action = required_iam_action(command_path, !json_arguments.is_empty())
+        .ok_or(InvalidCommand::Unknown)?;
     let definitions = operation_definitions();
     let command = command_path
         .split('/')
         .try_fold(&definitions, Command::find_subcommand);
-    let argument_words = to_command_line(command.ok_or(InvalidCommand::Unknown)?, fields)
+    let argument_words = to_command_line(command.ok_or(InvalidCommand::Unknown)?, json_arguments)
         .map_err(InvalidCommand::InvalidArguments)?;
     let command_words = ["tenfour"]
         .into_iter()
@@ -117,9 +118,9 @@ fn parse_api_call(
     Ok((operation, action))
 }
 
-struct GatewayCommands(Arc<GatewayCommandContext>);
+struct GatewayCommandRegistry(Arc<GatewayCommandContext>);
 
-impl std::fmt::Debug for GatewayCommands {
+impl std::fmt::Debug for GatewayCommandRegistry {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         formatter
             .debug_tuple("GatewayCommandRegistry")
@@ -133,19 +134,21 @@ impl std::fmt::Debug for GatewayCommands {
 pub fn gateway_command_registry(
     gateway_context: GatewayCommandContext,
 ) -> Arc<dyn CommandRegistry> {
-    Arc::new(GatewayCommands(Arc::new(gateway_context)))
+    Arc::new(GatewayCommandRegistry(Arc::new(gateway_context)))
 }
 
-impl CommandRegistry for GatewayCommands {
+impl CommandRegistry for GatewayCommandRegistry {
     fn prepare(
         &self,
         command_path: &str,
-        fields: &Map<String, Value>,
+        json_arguments: &Map<String, Value>,
     ) -> Result<PreparedCommand, InvalidCommand> {
-        let ((operation, action), gateway_context) =
-            (parse_api_call(command_path, fields)?, self.0.clone());
-        let mut audited_arguments = fields.clone();
-        audited_arguments.retain(|field, _| !SECRET_FIELDS.contains(&field.as_str()));
+        let ((operation, action), gateway_context) = (
+            parse_api_call(command_path, json_arguments)?,
+            self.0.clone(),
+        );
+        let mut audited_arguments = json_arguments.clone();
+        audited_arguments.retain(|field, _| !SECRET_ARGUMENTS.contains(&field.as_str()));
         Ok(PreparedCommand {
             action,
             additional_actions: additional_iam_actions(command_path),
@@ -252,9 +255,9 @@ mod tests {
 
     fn parse_json_call(
         command_path: &str,
-        fields: &Value,
+        json_arguments: &Value,
     ) -> Result<(Operation, &'static str), InvalidCommand> {
-        parse_api_call(command_path, fields.as_object().unwrap())
+        parse_api_call(command_path, json_arguments.as_object().unwrap())
     }
 
     #[test]
@@ -289,10 +292,13 @@ mod tests {
         ] {
             let matches = operation_definitions()
                 .get_matches_from(["tenfour"].into_iter().chain(command_line.split(' ')));
-            let (command_path, fields) = to_api_request(&matches).unwrap();
+            let (command_path, json_arguments) = to_api_request(&matches).unwrap();
             let expected = Operation::from_arg_matches(&matches).unwrap();
             assert_eq!(
-                format!("{:?}", parse_api_call(&command_path, &fields).unwrap().0),
+                format!(
+                    "{:?}",
+                    parse_api_call(&command_path, &json_arguments).unwrap().0
+                ),
                 format!("{expected:?}")
             );
         }
@@ -300,7 +306,7 @@ mod tests {
 
     #[test]
     fn admin_api_rejects_local_and_invalid_arguments() {
-        for (command_path, fields) in [
+        for (command_path, json_arguments) in [
             ("admin/kms/status", json!({ "master_key_file": "key" })),
             ("status", json!({ "config": "file" })),
             ("admin/verify", json!({ "fabric": "tcp" })),
@@ -310,10 +316,10 @@ mod tests {
         ] {
             assert!(
                 matches!(
-                    parse_json_call(command_path, &fields),
+                    parse_json_call(command_path, &json_arguments),
                     Err(InvalidCommand::InvalidArguments(_))
                 ),
-                "{command_path} {fields}"
+                "{command_path} {json_arguments}"
             );
         }
         for command_path in [
@@ -343,7 +349,11 @@ mod tests {
 
     #[test]
     fn showing_a_setting_requires_only_read_access() {
-        let action_for = |fields| parse_json_call("admin/rebalance", &fields).unwrap().1;
+        let action_for = |json_arguments| {
+            parse_json_call("admin/rebalance", &json_arguments)
+                .unwrap()
+                .1
+        };
         assert_eq!(action_for(json!({})), GET_CLUSTER_ACTION);
         assert_eq!(action_for(json!({ "pause": true })), UPDATE_CLUSTER_ACTION);
     }

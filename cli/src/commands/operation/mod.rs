@@ -46,7 +46,7 @@ pub async fn run(operation: Operation, matches: &ArgMatches) -> Result<()> {
         // A health check can fail with an ordinary error, such as an unreachable cluster. Print
         // that error to standard output too, because monitoring systems read the reason from there.
         Err(error) if operation.is_health_check() && !error.is::<CheckFailed>() => {
-            let (line, json_result) = check::format_outcome(&Err(error));
+            let (line, json_result) = check::format_check_result(&Err(error));
             terminal.show_event(CommandEvent::Output(line));
             terminal.show_event(CommandEvent::Result(json_result));
             Err(CheckFailed.into())
@@ -126,8 +126,8 @@ fn select_connection_target(operation: &Operation) -> Result<ClusterConnectionTa
         return Ok(ClusterConnectionTarget::Direct(cluster_location));
     }
     let mut aws_settings = AwsSettings::load(profile.as_deref(), |name| std::env::var(name).ok())?;
-    aws_settings.ca_bundle = ca_bundle.clone().or(aws_settings.ca_bundle);
-    match endpoint.clone().or(aws_settings.endpoint.take()) {
+    aws_settings.ca_bundle_path = ca_bundle.clone().or(aws_settings.ca_bundle_path);
+    match endpoint.clone().or(aws_settings.endpoint_url.take()) {
         Some(endpoint) => Ok(ClusterConnectionTarget::Endpoint(endpoint, aws_settings)),
         None if has_admin_api_option => {
             bail!(

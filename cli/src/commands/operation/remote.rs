@@ -26,19 +26,19 @@ impl AdminApiCall {
         aws_settings: &AwsSettings,
         matches: &ArgMatches,
     ) -> Result<Self> {
-        let (command_path, fields) = to_api_request(matches)?;
+        let (command_path, json_arguments) = to_api_request(matches)?;
         let credentials = aws_settings.credentials()?;
         let client = AdminClient::new(
             endpoint_url,
             (&credentials.access_key, &credentials.secret_key),
             credentials.session_token.as_deref(),
-            aws_settings.ca_bundle.as_deref(),
+            aws_settings.ca_bundle_path.as_deref(),
         )?;
         Ok(Self {
             client,
             endpoint_url: endpoint_url.to_owned(),
             request_path: format!("{PATH_PREFIX}{command_path}"),
-            request_body: Value::Object(fields).to_string(),
+            request_body: Value::Object(json_arguments).to_string(),
         })
     }
 
@@ -88,18 +88,18 @@ impl AdminApiCall {
         let ClientError::Status { status, text } = error else {
             return error.into();
         };
-        let (endpoint, error_json) = (
+        let (endpoint_url, error_json) = (
             &self.endpoint_url,
             serde_json::from_str::<Value>(&text).unwrap_or_default(),
         );
         let message = match (error_json["code"].as_str(), error_json["message"].as_str()) {
             (Some("NotFound"), _) => {
                 format!(
-                    "the gateway at {endpoint} does not support this command: upgrade the gateway"
+                    "the gateway at {endpoint_url} does not support this command: upgrade the gateway"
                 )
             }
             (Some(code), Some(message)) => format!("{code}: {message}"),
-            _ => format!("{endpoint} responded with {status}: {text}"),
+            _ => format!("{endpoint_url} responded with {status}: {text}"),
         };
         anyhow!(replace_control_characters(&message))
     }

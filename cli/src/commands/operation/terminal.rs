@@ -18,7 +18,7 @@ pub(super) struct Terminal {
     /// Set if the next output should replace the screen's contents. Clearing is deferred until that
     /// output is ready, so that the screen is never left blank.
     should_clear_screen: AtomicBool,
-    spinner: Mutex<Option<ProgressBar>>,
+    progress_spinner: Mutex<Option<ProgressBar>>,
 }
 
 impl Terminal {
@@ -27,7 +27,7 @@ impl Terminal {
             prints_json,
             prints_json_lines,
             should_clear_screen: AtomicBool::new(false),
-            spinner: Mutex::new(None),
+            progress_spinner: Mutex::new(None),
         }
     }
 
@@ -39,7 +39,7 @@ impl Terminal {
 
     pub(super) fn clear_progress(&self) {
         if let Some(spinner) = self
-            .spinner
+            .progress_spinner
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .take()
@@ -54,7 +54,10 @@ impl Terminal {
         }
         match event {
             CommandEvent::Progress(text) => {
-                let mut spinner = self.spinner.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut spinner = self
+                    .progress_spinner
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner);
                 spinner
                     .get_or_insert_with(ProgressBar::new_spinner)
                     .set_message(replace_control_characters(&text));

@@ -16,7 +16,7 @@ const FIRST_DERIVED_DISK_ID: u32 = 1000;
 pub struct UsedIds {
     node_ids: BTreeSet<u32>,
     disk_ids: BTreeSet<u32>,
-    includes_removed_ids: bool,
+    are_removed_ids_known: bool,
 }
 
 impl UsedIds {
@@ -26,7 +26,7 @@ impl UsedIds {
         let mut used_ids = Self {
             node_ids: cluster_map.nodes.keys().map(|node_id| node_id.0).collect(),
             disk_ids: cluster_map.disks.keys().map(|disk_id| disk_id.0).collect(),
-            includes_removed_ids: true,
+            are_removed_ids_known: true,
         };
         match metadata.cluster_query(ClusterQuery::RemovedIds).await {
             Ok(ClusterResponse::RemovedIds { nodes, disks }) => {
@@ -40,14 +40,14 @@ impl UsedIds {
             Ok(_) => bail!("unexpected response type from the metadata service"),
             // During an upgrade, this query is unavailable until the cluster feature level has been
             // raised.
-            Err(MetadataError::FeatureLevelTooLow { .. }) => used_ids.includes_removed_ids = false,
+            Err(MetadataError::FeatureLevelTooLow { .. }) => used_ids.are_removed_ids_known = false,
             Err(error) => return Err(error.into()),
         }
         Ok(used_ids)
     }
 
     fn next_node_id(&self) -> Option<u32> {
-        self.includes_removed_ids
+        self.are_removed_ids_known
             .then(|| self.node_ids.last().map_or(1, |max_id| max_id + 1))
     }
 
@@ -57,17 +57,17 @@ impl UsedIds {
     ///
     /// Returns `None` if both ranges are exhausted, or if the ids of removed disks are unknown.
     fn next_disk_id(&self) -> Option<u32> {
-        let id_after_highest_used_below = |limit| {
+        let next_id_below = |limit| {
             self.disk_ids
                 .range(..limit)
                 .next_back()
                 .map_or(1, |max_id| max_id + 1)
         };
-        let next_id = match id_after_highest_used_below(FIRST_DERIVED_DISK_ID) {
-            FIRST_DERIVED_DISK_ID => id_after_highest_used_below(FIRST_AUTOMATIC_DISK_ID),
+        let next_id = match next_id_below(FIRST_DERIVED_DISK_ID) {
+            FIRST_DERIVED_DISK_ID => next_id_below(FIRST_AUTOMATIC_DISK_ID),
             next_id => next_id,
         };
-        (self.includes_removed_ids && next_id < FIRST_AUTOMATIC_DISK_ID).then_some(next_id)
+        (self.are_removed_ids_known && next_id < FIRST_AUTOMATIC_DISK_ID).then_some(next_id)
     }
 
     /// Formats the next free ids. Returns `None` if there is no free disk id. Also returns `None`
@@ -91,7 +91,7 @@ mod tests {
     fn next_disk_id_given(used_disk_ids: &[u32]) -> Option<u32> {
         UsedIds {
             disk_ids: used_disk_ids.iter().copied().collect(),
-            includes_removed_ids: true,
+            are_removed_ids_known: true,
             ..UsedIds::default()
         }
         .next_disk_id()

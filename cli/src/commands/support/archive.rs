@@ -21,9 +21,9 @@ impl TarGzWriter {
         }
     }
 
-    pub(super) fn append_file(&mut self, name: &str, bytes: &[u8]) -> io::Result<()> {
+    pub(super) fn append_file(&mut self, file_name: &str, bytes: &[u8]) -> io::Result<()> {
         self.encoder
-            .write_all(&build_header(name, bytes.len(), self.mtime_s)?)?;
+            .write_all(&build_header(file_name, bytes.len(), self.mtime_s)?)?;
         self.encoder.write_all(bytes)?;
         let padding_bytes = bytes.len().next_multiple_of(BLOCK_BYTES) - bytes.len();
         self.encoder.write_all(&[0; BLOCK_BYTES][..padding_bytes])

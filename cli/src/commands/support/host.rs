@@ -71,19 +71,20 @@ pub(super) async fn measure_thread_cpu_usage() -> Result<String> {
 /// Returns the CPU time of each thread, in clock ticks.
 fn read_thread_ticks() -> BTreeMap<ThreadIdentity, u64> {
     let mut ticks_by_thread = BTreeMap::new();
-    for pid in numeric_dir_entries(Path::new("/proc")) {
+    for pid in list_numeric_entry_names(Path::new("/proc")) {
         let process_dir = Path::new("/proc").join(pid.to_string());
         let Some(role) = process_role(&process_dir) else {
             continue;
         };
-        for thread_id in numeric_dir_entries(&process_dir.join("task")) {
-            let stat = fs::read_to_string(
+        for thread_id in list_numeric_entry_names(&process_dir.join("task")) {
+            let stat_text = fs::read_to_string(
                 process_dir
                     .join("task")
                     .join(thread_id.to_string())
                     .join("stat"),
             );
-            if let Some((thread_name, ticks)) = stat.ok().as_deref().and_then(parse_proc_stat) {
+            if let Some((thread_name, ticks)) = stat_text.ok().as_deref().and_then(parse_proc_stat)
+            {
                 ticks_by_thread.insert((pid, thread_id, role.clone(), thread_name), ticks);
             }
         }
@@ -91,7 +92,7 @@ fn read_thread_ticks() -> BTreeMap<ThreadIdentity, u64> {
     ticks_by_thread
 }
 
-fn numeric_dir_entries(dir: &Path) -> Vec<u32> {
+fn list_numeric_entry_names(dir: &Path) -> Vec<u32> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     entries
         .filter_map(|entry| entry.file_name().to_str()?.parse().ok())

@@ -129,14 +129,16 @@ pub async fn run(
 ) -> Result<()> {
     let archive_path =
         output.unwrap_or_else(|| format!("tenfour-support-{}.tar.gz", now_ms() / 1000).into());
-    let cluster = cluster.require_cluster()?;
+    let cluster_location = cluster.require_cluster()?;
     // Fail only if there is no cluster at all. If collecting some data fails later, the bundle is
     // written without that data.
-    if cluster.config_path.is_none() && !cluster.data_dir.join("cluster.toml").exists() {
+    if cluster_location.config_path.is_none()
+        && !cluster_location.data_dir.join("cluster.toml").exists()
+    {
         bail!(
             "no cluster found in {}: pass its directory with --data, or a configuration file with \
              --config",
-            cluster.data_dir.display()
+            cluster_location.data_dir.display()
         );
     }
     let open_result = File::options()
@@ -146,7 +148,7 @@ pub async fn run(
         .open(&archive_path);
     let archive_file =
         open_result.with_context(|| format!("failed to create {}", archive_path.display()))?;
-    let bundle = collect_bundle(&cluster).await;
+    let bundle = collect_bundle(&cluster_location).await;
     let table_of_contents = bundle.table_of_contents();
     let mut archive = TarGzWriter::new(archive_file, now_ms() / 1000);
     archive
@@ -171,7 +173,7 @@ pub async fn run(
     Ok(())
 }
 
-async fn collect_bundle(cluster: &ClusterLocation) -> SupportBundle {
+async fn collect_bundle(cluster_location: &ClusterLocation) -> SupportBundle {
     let mut bundle = SupportBundle::default();
     bundle.add_file(
         "version.txt",
@@ -191,12 +193,16 @@ async fn collect_bundle(cluster: &ClusterLocation) -> SupportBundle {
             &["top", "--once", "--every", "10s"],
         ),
     ] {
-        bundle.add_or_record_missing(name, description, run_subcommand(cluster, arguments).await);
+        bundle.add_or_record_missing(
+            name,
+            description,
+            run_subcommand(cluster_location, arguments).await,
+        );
     }
     bundle.add_or_record_missing(
         "metrics.txt",
         "Prometheus metrics",
-        scrape_once(cluster).await,
+        scrape_once(cluster_location).await,
     );
     bundle.add_or_record_missing(
         "threads.txt",
@@ -208,9 +214,9 @@ async fn collect_bundle(cluster: &ClusterLocation) -> SupportBundle {
         "memory, load, disks and pressure of this host",
         host::read_kernel_state(),
     );
-    add_configuration(&mut bundle, cluster);
-    match &cluster.config_path {
-        None => add_logs(&mut bundle, &cluster.data_dir.join("logs")),
+    add_configuration(&mut bundle, cluster_location);
+    match &cluster_location.config_path {
+        None => add_logs(&mut bundle, &cluster_location.data_dir.join("logs")),
         Some(_) => {
             bundle.add_or_record_missing(
                 "journal.txt",
@@ -223,13 +229,13 @@ async fn collect_bundle(cluster: &ClusterLocation) -> SupportBundle {
 }
 
 /// Runs another tenfour subcommand against the same cluster, and returns its output.
-async fn run_subcommand(cluster: &ClusterLocation, arguments: &[&str]) -> Result<String> {
+async fn run_subcommand(cluster_location: &ClusterLocation, arguments: &[&str]) -> Result<String> {
     let mut command =
         Command::new(std::env::current_exe().context("failed to locate the tenfour executable")?);
     command.args(arguments);
-    match &cluster.config_path {
+    match &cluster_location.config_path {
         Some(config_path) => command.arg("--config").arg(config_path),
-        None => command.arg("--data").arg(&cluster.data_dir),
+        None => command.arg("--data").arg(&cluster_location.data_dir),
     };
     run_and_capture_output(command).await
 }
@@ -260,7 +266,7 @@ async fn run_and_capture_output(mut command: Command) -> Result<String> {
 /// Adds the configuration files, with secrets removed. If `--config` names a file, adds every TOML
 /// file in the same directory. For a `tenfour up` cluster, adds the TOML files in the data
 /// directory and the `config.toml` of each process.
-fn add_configuration(bundle: &mut SupportBundle, cluster: &ClusterLocation) {
+fn add_configuration(bundle: &mut SupportBundle, cluster_location: &ClusterLocation) {
     let toml_files_in = |dir: &Path| {
         let entries = fs::read_dir(dir)
             .into_iter()
@@ -274,7 +280,7 @@ fn add_configuration(bundle: &mut SupportBundle, cluster: &ClusterLocation) {
             })
             .collect::<Vec<_>>()
     };
-    let mut config_paths = match &cluster.config_path {
+    let mut config_paths = match &cluster_location.config_path {
         Some(config_path) => toml_files_in(
             config_path
                 .parent()
@@ -282,14 +288,14 @@ fn add_configuration(bundle: &mut SupportBundle, cluster: &ClusterLocation) {
                 .unwrap_or(Path::new(".")),
         ),
         None => {
-            let process_dirs = fs::read_dir(&cluster.data_dir)
+            let process_dirs = fs::read_dir(&cluster_location.data_dir)
                 .into_iter()
                 .flatten()
                 .flatten();
             let process_config_paths = process_dirs
                 .map(|entry| entry.path().join("config.toml"))
                 .filter(|path| path.is_file());
-            toml_files_in(&cluster.data_dir)
+            toml_files_in(&cluster_location.data_dir)
                 .into_iter()
                 .chain(process_config_paths)
                 .collect()
@@ -367,12 +373,12 @@ mod tests {
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, text).unwrap();
         }
-        let cluster = ClusterLocation {
+        let cluster_location = ClusterLocation {
             data_dir: data_dir.to_owned(),
             config_path: None,
         };
         let mut bundle = SupportBundle::default();
-        add_configuration(&mut bundle, &cluster);
+        add_configuration(&mut bundle, &cluster_location);
         add_logs(&mut bundle, &data_dir.join("logs"));
         let names: Vec<_> = bundle.files.iter().map(|file| file.name.as_str()).collect();
         assert_eq!(
@@ -386,7 +392,7 @@ mod tests {
         let all_text = bundle
             .files
             .iter()
-            .map(|member| String::from_utf8_lossy(&member.bytes))
+            .map(|file| String::from_utf8_lossy(&file.bytes))
             .collect::<String>();
         assert!(
             all_text.contains("region = \"r\"")

@@ -77,7 +77,7 @@ async fn take_sample(metadata: &Metadata, session: &Session) -> Result<MetricsSa
     Ok(MetricsSample {
         taken_at: Instant::now(),
         requests_by_gateway,
-        disks: disk_metrics.collect(),
-        replicas: metadata.replica_metrics().await,
+        metrics_by_disk: disk_metrics.collect(),
+        metrics_by_replica: metadata.replica_metrics().await,
     })
 }

@@ -19,8 +19,8 @@ const SLOW_MARGIN_SECONDS: f64 = 0.01;
 pub(super) struct MetricsSample {
     pub(super) taken_at: Instant,
     pub(super) requests_by_gateway: BTreeMap<String, RequestMetrics>,
-    pub(super) disks: BTreeMap<(NodeId, DiskId), DiskMetrics>,
-    pub(super) replicas: BTreeMap<u64, ReplicaMetrics>,
+    pub(super) metrics_by_disk: BTreeMap<(NodeId, DiskId), DiskMetrics>,
+    pub(super) metrics_by_replica: BTreeMap<u64, ReplicaMetrics>,
 }
 
 /// The cluster's activity between two samples: rates, latencies and the slowest requests.
@@ -123,18 +123,20 @@ fn operation_rates(
             continue;
         };
         let mut earlier_by_operation = earlier_metrics.by_operation();
-        for (operation, later) in later_metrics.by_operation() {
-            let earlier = earlier_by_operation.remove(&operation).unwrap_or_default();
+        for (operation, later_totals) in later_metrics.by_operation() {
+            let earlier_totals = earlier_by_operation.remove(&operation).unwrap_or_default();
             let summed_deltas = deltas_by_operation.entry(operation).or_default();
             summed_deltas
                 .times
-                .merge(&later.times.delta_since(&earlier.times));
-            summed_deltas
-                .first_byte
-                .merge(&later.first_byte.delta_since(&earlier.first_byte));
-            summed_deltas.errors += counter_delta(earlier.errors, later.errors);
-            summed_deltas.received += counter_delta(earlier.received, later.received);
-            summed_deltas.sent += counter_delta(earlier.sent, later.sent);
+                .merge(&later_totals.times.delta_since(&earlier_totals.times));
+            summed_deltas.first_byte.merge(
+                &later_totals
+                    .first_byte
+                    .delta_since(&earlier_totals.first_byte),
+            );
+            summed_deltas.errors += counter_delta(earlier_totals.errors, later_totals.errors);
+            summed_deltas.received += counter_delta(earlier_totals.received, later_totals.received);
+            summed_deltas.sent += counter_delta(earlier_totals.sent, later_totals.sent);
         }
     }
     let to_rate = |(operation, summed_deltas): (String, OperationMetrics)| OperationRate {
@@ -157,28 +159,31 @@ fn operation_rates(
 }
 
 /// Returns a counter's increase. A decrease means that a gateway restart has reset the counter, so
-/// all of `later` counts as the increase.
-fn counter_delta(earlier: u64, later: u64) -> u64 {
-    later.checked_sub(earlier).unwrap_or(later)
+/// all of `later_value` counts as the increase.
+fn counter_delta(earlier_value: u64, later_value: u64) -> u64 {
+    later_value
+        .checked_sub(earlier_value)
+        .unwrap_or(later_value)
 }
 
 /// Returns the mean latency over the interval. If no operation completed in the interval, returns
 /// the mean since the process started.
 fn mean_latency_seconds(
-    earlier: Option<&HistogramSnapshot>,
-    later: &HistogramSnapshot,
+    earlier_histogram: Option<&HistogramSnapshot>,
+    later_histogram: &HistogramSnapshot,
 ) -> Option<f64> {
-    earlier
-        .and_then(|earlier| later.delta_since(earlier).mean_seconds())
-        .or_else(|| later.mean_seconds())
+    earlier_histogram
+        .and_then(|earlier| later_histogram.delta_since(earlier).mean_seconds())
+        .or_else(|| later_histogram.mean_seconds())
 }
 
 fn operations_per_second(
-    earlier: Option<&HistogramSnapshot>,
-    later: &HistogramSnapshot,
+    earlier_histogram: Option<&HistogramSnapshot>,
+    later_histogram: &HistogramSnapshot,
     interval_seconds: f64,
 ) -> f64 {
-    earlier.map_or(0, |earlier| later.delta_since(earlier).count()) as f64 / interval_seconds
+    earlier_histogram.map_or(0, |earlier| later_histogram.delta_since(earlier).count()) as f64
+        / interval_seconds
 }
 
 fn disk_rates(
@@ -187,7 +192,7 @@ fn disk_rates(
     interval_seconds: f64,
 ) -> Vec<DiskRate> {
     let to_rate = |(node_and_disk_id, disk_metrics): (&(NodeId, DiskId), &DiskMetrics)| {
-        let earlier_metrics = earlier_sample.disks.get(node_and_disk_id);
+        let earlier_metrics = earlier_sample.metrics_by_disk.get(node_and_disk_id);
         let (earlier_writes, earlier_flushes, earlier_reads) = (
             earlier_metrics.map(|metrics| &metrics.writes),
             earlier_metrics.map(|metrics| &metrics.flushes),
@@ -215,7 +220,7 @@ fn disk_rates(
             is_slow: false,
         }
     };
-    let mut rates: Vec<_> = later_sample.disks.iter().map(to_rate).collect();
+    let mut rates: Vec<_> = later_sample.metrics_by_disk.iter().map(to_rate).collect();
     // A hung disk completes no operations, so also consider how long its current operation has been
     // running.
     let worst_latency_of = |disk: &DiskRate| {
@@ -246,7 +251,7 @@ fn replica_rates(
         merged_latencies
     };
     let to_rate = |(replica_id, metrics): (&u64, &ReplicaMetrics)| {
-        let earlier_metrics = earlier_sample.replicas.get(replica_id);
+        let earlier_metrics = earlier_sample.metrics_by_replica.get(replica_id);
         let earlier_flushes = earlier_metrics.map(|earlier_metrics| &earlier_metrics.flushes);
         ReplicaRate {
             replica: *replica_id,
@@ -263,7 +268,11 @@ fn replica_rates(
             is_slow: false,
         }
     };
-    let mut rates: Vec<_> = later_sample.replicas.iter().map(to_rate).collect();
+    let mut rates: Vec<_> = later_sample
+        .metrics_by_replica
+        .iter()
+        .map(to_rate)
+        .collect();
     let flush_latency_of = |replica: &ReplicaRate| replica.flush_seconds.unwrap_or(0.0);
     rates.sort_by(|a, b| flush_latency_of(b).total_cmp(&flush_latency_of(a)));
     let threshold = slow_threshold(&rates.iter().map(flush_latency_of).collect::<Vec<_>>());
@@ -320,8 +329,8 @@ mod tests {
         MetricsSample {
             taken_at: start + Duration::from_secs(seconds_since_start),
             requests_by_gateway: BTreeMap::new(),
-            disks: flushes_by_node.iter().map(disk_metrics).collect(),
-            replicas: BTreeMap::new(),
+            metrics_by_disk: flushes_by_node.iter().map(disk_metrics).collect(),
+            metrics_by_replica: BTreeMap::new(),
         }
     }
 
@@ -374,7 +383,7 @@ mod tests {
             ],
         );
         sample_with_hung_disk
-            .disks
+            .metrics_by_disk
             .get_mut(&(NodeId(3), DiskId(30)))
             .unwrap()
             .busy_ms = 4000;

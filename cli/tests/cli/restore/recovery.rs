@@ -19,9 +19,9 @@ const CLUSTER_ID: ClusterId = ClusterId([0x7d; 16]);
 /// The `timeout_scale` option of all processes, which multiplies their timeouts.
 const TIMEOUT_SCALE: &str = "1.0";
 
-fn wait_until(awaited_state: &str, condition: impl Fn() -> bool) {
+fn wait_until(awaited_state: &str, is_done: impl Fn() -> bool) {
     let started_at = Instant::now();
-    while !condition() {
+    while !is_done() {
         assert!(
             started_at.elapsed() < Duration::from_secs(120),
             "timed out waiting until {awaited_state}"
@@ -90,7 +90,7 @@ impl ThreeHostCluster {
         processes
     }
 
-    fn run_join_command(&self, host_id: u32, options: &[&str]) -> Output {
+    fn run_join_command(&self, host_id: u32, extra_args: &[&str]) -> Output {
         let token_output = self
             .tenfour_command(&["admin", "token", "create", "--roles", "meta,node"])
             .output()
@@ -107,7 +107,7 @@ impl ThreeHostCluster {
         command
             .arg("--into")
             .arg(self.config_dir(host_id))
-            .args(options);
+            .args(extra_args);
         command
             .env(
                 "TENFOUR_TOKEN",
@@ -117,9 +117,9 @@ impl ThreeHostCluster {
             .expect("failed to run the command")
     }
 
-    fn run_admin_expecting_success(&self, arguments: &[&str]) -> String {
-        let (succeeded, admin_output) = self.try_run_admin(arguments);
-        assert!(succeeded, "{arguments:?}: {admin_output}");
+    fn run_admin_expecting_success(&self, admin_args: &[&str]) -> String {
+        let (succeeded, admin_output) = self.try_run_admin(admin_args);
+        assert!(succeeded, "{admin_args:?}: {admin_output}");
         admin_output
     }
 
@@ -146,7 +146,7 @@ impl ThreeHostCluster {
 fn restore_discovers_hosts_missing_from_config_file() {
     let hosts = ThreeHostCluster::new();
     let root_dir = hosts.test_dir.path();
-    let mut replicas = hosts.start_and_wait_until_ready("meta", &[1, 2, 3]);
+    let mut replica_processes = hosts.start_and_wait_until_ready("meta", &[1, 2, 3]);
     for host_id in [4, 5] {
         let join_output = hosts.run_join_command(
             host_id,
@@ -163,7 +163,7 @@ fn restore_discovers_hosts_missing_from_config_file() {
     }
     // Reading a stripe takes ten shards, but the three nodes in the original configuration file
     // hold at most nine. A restore therefore also needs the nodes that joined later.
-    let nodes = hosts.start_and_wait_until_ready("node", &[1, 2, 3, 4, 5]);
+    let node_processes = hosts.start_and_wait_until_ready("node", &[1, 2, 3, 4, 5]);
     let first_disk_dir = root_dir.join("1/disk-1");
     wait_until(
         "the topology saved on the first disk lists all five nodes",
@@ -172,7 +172,7 @@ fn restore_discovers_hosts_missing_from_config_file() {
                 .is_some_and(|topology| topology.nodes.len() == 5)
         },
     );
-    drop(replicas.remove(1));
+    drop(replica_processes.remove(1));
     let join_output = hosts.run_join_command(6, &["--replace", "host-2"]);
     assert!(
         join_output.status.success(),
@@ -181,7 +181,7 @@ fn restore_discovers_hosts_missing_from_config_file() {
     );
     // Host 6 replaces host 2. Because the `replace_lost` option is set, its metadata replica takes
     // the next free replica id, which is 7. That id appears in no configuration file.
-    replicas.extend(hosts.start_and_wait_until_ready("meta", &[6]));
+    replica_processes.extend(hosts.start_and_wait_until_ready("meta", &[6]));
     let (gateway, client) = hosts.start_gateway_with_bucket();
     block_on(retry_until_success(async || {
         client.put("old", object_body(3)).await
@@ -195,7 +195,7 @@ fn restore_discovers_hosts_missing_from_config_file() {
                 hosts.config_dir(host_id)
             }
         })
-        .flat_map(|parent| ["disk-1", "disk-2"].map(|disk| parent.join(disk)))
+        .flat_map(|parent| ["disk-1", "disk-2"].map(|disk_name| parent.join(disk_name)))
         .collect();
     wait_until("the topology saved on every disk lists replica 7", || {
         let mut topologies = disk_dirs
@@ -211,7 +211,7 @@ fn restore_discovers_hosts_missing_from_config_file() {
     // Lose all replicas except replica 7, which the configuration file does not list. Replica 7 has
     // newer data than any backup. While it is running, a restore may write to a separate directory
     // (`--into`), but not to the replicas' own directories.
-    drop((gateway, nodes, replicas.drain(..2)));
+    drop((gateway, node_processes, replica_processes.drain(..2)));
     for lost_dir in ["meta-1", "meta-2", "meta-3"] {
         fs::remove_dir_all(root_dir.join(lost_dir))
             .expect("failed to remove the replica's directory");
@@ -257,7 +257,7 @@ fn restore_discovers_hosts_missing_from_config_file() {
         "{admin_output}"
     );
 
-    replicas.clear();
+    replica_processes.clear();
     fs::remove_dir_all(hosts.config_dir(6).join("meta"))
         .expect("failed to remove the replica's directory");
     let list_output = hosts.run_admin_expecting_success(
@@ -277,9 +277,9 @@ fn restore_discovers_hosts_missing_from_config_file() {
         restore_output.contains("; 0 of them cannot be read"),
         "{restore_output}"
     );
-    replicas.extend(hosts.start_and_wait_until_ready("meta", &[1]));
-    replicas.extend(hosts.start_and_wait_until_ready("meta", &[3]));
-    replicas.extend(hosts.start_and_wait_until_ready("meta", &[6]));
+    replica_processes.extend(hosts.start_and_wait_until_ready("meta", &[1]));
+    replica_processes.extend(hosts.start_and_wait_until_ready("meta", &[3]));
+    replica_processes.extend(hosts.start_and_wait_until_ready("meta", &[6]));
     wait_until("every metadata group has three voters", || {
         let status_output = hosts
             .tenfour_command(&["status"])
@@ -320,8 +320,8 @@ fn join_rejects_unmounted_mount_points() {
     assert!(!mount_dir.join("disk-1/tenfour").exists() && !mount_dir.join("disk-2").exists());
     assert!(!hosts.config_dir(4).join("cluster.toml").exists());
 
-    for disk in ["disk-1", "disk-2"] {
-        fs::create_dir_all(mount_dir.join(disk).join("tenfour"))
+    for disk_name in ["disk-1", "disk-2"] {
+        fs::create_dir_all(mount_dir.join(disk_name).join("tenfour"))
             .expect("failed to create the disk directory");
     }
     let join_output = hosts.run_join_command(5, &["--disks", &disk_pattern]);
@@ -335,7 +335,7 @@ fn join_rejects_unmounted_mount_points() {
 #[test]
 fn restarted_processes_report_ready_only_when_caught_up() {
     let hosts = ThreeHostCluster::new();
-    let mut replicas = hosts.start_and_wait_until_ready("meta", &[1, 2, 3]);
+    let mut replica_processes = hosts.start_and_wait_until_ready("meta", &[1, 2, 3]);
     let join_output = hosts.run_join_command(
         4,
         &[
@@ -348,10 +348,10 @@ fn restarted_processes_report_ready_only_when_caught_up() {
         "{}",
         output_text(&join_output)
     );
-    let mut nodes = hosts.start_and_wait_until_ready("node", &[1, 2, 3, 4]);
+    let mut node_processes = hosts.start_and_wait_until_ready("node", &[1, 2, 3, 4]);
     let (_gateway, client) = hosts.start_gateway_with_bucket();
 
-    drop((nodes.pop(), replicas.pop()));
+    drop((node_processes.pop(), replica_processes.pop()));
     for object_number in 6..12 {
         block_on(retry_until_success(async || {
             client
@@ -359,11 +359,11 @@ fn restarted_processes_report_ready_only_when_caught_up() {
                 .await
         }));
     }
-    replicas.extend(hosts.start_and_wait_until_ready("meta", &[3]));
-    nodes.extend(hosts.start_and_wait_until_ready("node", &[4]));
+    replica_processes.extend(hosts.start_and_wait_until_ready("meta", &[3]));
+    node_processes.extend(hosts.start_and_wait_until_ready("node", &[4]));
     // Stop another node and another replica, as a rolling restart would. Reads now succeed only if
     // the two restarted processes have caught up.
-    drop((nodes.remove(0), replicas.remove(0)));
+    drop((node_processes.remove(0), replica_processes.remove(0)));
     for object_number in 6..12 {
         assert_eq!(
             block_on(retry_until_success(async || client
@@ -373,7 +373,7 @@ fn restarted_processes_report_ready_only_when_caught_up() {
         );
     }
 
-    drop(replicas.remove(0));
+    drop(replica_processes.remove(0));
     wait_until("a replica without a leader is not ready", || {
         readiness_status("meta", 3) == Some(503)
     });

@@ -109,7 +109,7 @@ impl CudaArray {
 
     /// Reads a DLPack capsule; returns `None` if `object` is not one.
     fn from_capsule(object: &Bound<'_, PyAny>) -> PyResult<Option<Self>> {
-        let capsule_pointer = |name: &CStr| {
+        let pointer_if_capsule_named = |name: &CStr| {
             // SAFETY: `object` is live, and its pointer is read only if it is a capsule named
             // `name`.
             unsafe {
@@ -117,11 +117,13 @@ impl CudaArray {
                 is_capsule.then(|| ffi::PyCapsule_GetPointer(object.as_ptr(), name.as_ptr()))
             }
         };
-        let (tensor, is_writable) = if let Some(tensor_ptr) = capsule_pointer(CAPSULE_NAME) {
+        let (tensor, is_writable) = if let Some(tensor_ptr) = pointer_if_capsule_named(CAPSULE_NAME)
+        {
             // SAFETY: a capsule named `dltensor` holds a structure that starts with a `DlTensor`, and
             // that lives as long as the capsule.
             (unsafe { &*tensor_ptr.cast::<DlTensor>() }, true)
-        } else if let Some(versioned_tensor_ptr) = capsule_pointer(VERSIONED_CAPSULE_NAME) {
+        } else if let Some(versioned_tensor_ptr) = pointer_if_capsule_named(VERSIONED_CAPSULE_NAME)
+        {
             // SAFETY: a capsule named `dltensor_versioned` holds a `DlVersionedTensor` that lives as
             // long as the capsule.
             let versioned_tensor = unsafe { &*versioned_tensor_ptr.cast::<DlVersionedTensor>() };
@@ -240,11 +242,11 @@ fn contiguous_element_count(
     strides: Option<&[i64]>,
     element_stride: i64,
 ) -> PyResult<usize> {
-    let count = shape
+    let element_count = shape
         .iter()
         .try_fold(1_i64, |count, length| count.checked_mul(*length));
-    let count = count.and_then(|count| usize::try_from(count).ok());
-    let count = count.ok_or_else(|| {
+    let element_count = element_count.and_then(|count| usize::try_from(count).ok());
+    let element_count = element_count.ok_or_else(|| {
         PyTypeError::new_err(format!("the GPU array has an invalid shape: {shape:?}"))
     })?;
     let is_contiguous = strides.is_none_or(|strides| {
@@ -252,13 +254,13 @@ fn contiguous_element_count(
         is_densely_packed(lengths_and_strides().rev(), element_stride)
             || is_densely_packed(lengths_and_strides(), element_stride)
     });
-    if count > 0 && !is_contiguous {
+    if element_count > 0 && !is_contiguous {
         return Err(PyBufferError::new_err(
             "the array is not contiguous: make a contiguous copy (for example, tensor.contiguous() or \
              cupy.ascontiguousarray(array))",
         ));
     }
-    Ok(count)
+    Ok(element_count)
 }
 
 /// Returns whether the dimensions, given innermost first, have no gaps between them.

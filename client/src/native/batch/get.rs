@@ -5,7 +5,7 @@ use super::{
     GetItem, GotItem, GotMany, INDIVIDUAL_REQUESTS_IN_FLIGHT_MAX, OutageLatch, check_item_count,
 };
 use crate::native::config::GetOptions;
-use crate::native::error::{Error, Failure, unexpected_response};
+use crate::native::error::{AttemptFailure, Error, unexpected_response};
 use crate::native::link::{
     GRANT_BYTES_MAX, GRANT_TTL, Link, RequestEvent, RequestGrants, UnsentRequest,
 };
@@ -180,7 +180,7 @@ impl BatchReader<'_> {
     async fn attempt_batch(
         &mut self,
         pending_indexes: &mut Vec<usize>,
-    ) -> Result<Option<Failure>, Failure> {
+    ) -> Result<Option<AttemptFailure>, AttemptFailure> {
         let response = match self.client.choose_route().await? {
             Route::Rdma(link) if self.client.supports_batches(&link).await? => self
                 .send_get_many(&link, pending_indexes)
@@ -253,7 +253,7 @@ impl BatchReader<'_> {
         &mut self,
         link: &Arc<Link>,
         item_indexes: &[usize],
-    ) -> Result<Option<Vec<ItemResult>>, Failure> {
+    ) -> Result<Option<Vec<ItemResult>>, AttemptFailure> {
         let granted_bytes = self.free_bytes().min(GRANT_BYTES_MAX);
         let granted_range = self.filled_bytes..self.filled_bytes + granted_bytes;
         let lost_buffer_error = Error::Buffer(
@@ -320,7 +320,7 @@ impl BatchReader<'_> {
                 RequestEvent::Reply(reply) => break reply,
                 RequestEvent::Broken(grants) => {
                     self.buffer = grants.revoke_into_buffer().await;
-                    return Err(Failure::connection_broken(false));
+                    return Err(AttemptFailure::connection_broken(false));
                 }
                 _ => {}
             }
@@ -347,14 +347,15 @@ impl BatchReader<'_> {
         item_index: usize,
         offset: usize,
         response: Response,
-    ) -> Result<GotItem, Failure> {
+    ) -> Result<GotItem, AttemptFailure> {
         let buffer = self.buffer.as_deref().unwrap_or_default();
         let data = buffer.get(offset..).filter(|_| offset >= self.filled_bytes);
-        let (data, served) = (
+        let (data, transport_info) = (
             data.ok_or_else(unexpected_response)?,
             self.batch_result.served.clone(),
         );
-        let read_output = verify_gateway_read(response, data, served, link.digest_kind).await?;
+        let read_output =
+            verify_gateway_read(response, data, transport_info, link.digest_kind).await?;
         let read_output = read_output.check_range(&self.items[item_index].to_get_options())?;
         if offset > self.filled_bytes
             && let Some(buffer) = self.buffer.as_mut()

@@ -12,7 +12,7 @@ mod put;
 
 use super::Client;
 use super::config::PutOptions;
-use super::error::{Error, Failure, unexpected_response};
+use super::error::{AttemptFailure, Error, unexpected_response};
 use super::link::Link;
 use super::objects::object_request;
 use super::results::Served;
@@ -128,7 +128,7 @@ fn check_item_count(item_count: usize) -> Result<(), Error> {
 impl Client {
     /// Returns whether the gateway on this connection supports batches. The first call probes the
     /// gateway, and the result is cached with the connection.
-    pub(super) async fn supports_batches(&self, link: &Arc<Link>) -> Result<bool, Failure> {
+    pub(super) async fn supports_batches(&self, link: &Arc<Link>) -> Result<bool, AttemptFailure> {
         let probe = || async {
             let request = object_request(PROBE_BUCKET_NAME, "", Operation::Head(Read::default()));
             match self.send_simple_request(link, request, false).await {

@@ -6,7 +6,7 @@
 
 use super::{INDIVIDUAL_REQUESTS_IN_FLIGHT_MAX, OutageLatch, PutItem, check_item_count};
 use crate::native::config::PutDestination;
-use crate::native::error::{Error, Failure, unexpected_response};
+use crate::native::error::{AttemptFailure, Error, unexpected_response};
 use crate::native::link::{Link, RequestEvent, RequestGrants};
 use crate::native::objects::object_request;
 use crate::native::put::PutCall;
@@ -33,7 +33,7 @@ const REQUEST_DESCRIPTOR_BYTES_MAX: usize =
 /// Maximum number of `PutMany` requests in flight for one call.
 const PUT_MANY_IN_FLIGHT_MAX: usize = 4;
 
-type PutAttemptResult = Result<Stored, Failure>;
+type PutAttemptResult = Result<Stored, AttemptFailure>;
 
 /// The items of one `PutMany` request.
 #[derive(Default)]
@@ -115,7 +115,7 @@ impl Client {
         &self,
         bucket: &str,
         item: &PutItem,
-        batch_failure: Option<Failure>,
+        batch_failure: Option<AttemptFailure>,
         outage_latch: &OutageLatch,
     ) -> Result<Stored, Error> {
         let mut retry_state = self.new_put_retry_state(&item.options);
@@ -174,7 +174,7 @@ impl Client {
         bucket: &str,
         descriptors: Vec<WriteItem>,
         mut unsent_bodies: Option<Buffer>,
-    ) -> Result<Vec<PutAttemptResult>, Failure> {
+    ) -> Result<Vec<PutAttemptResult>, AttemptFailure> {
         let item_count = descriptors.len();
         let operation = Operation::PutMany {
             count: item_count as u32,
@@ -189,9 +189,9 @@ impl Client {
                 items: message_descriptors,
             };
             let send_result = call.send_followup(&message).await;
-            send_result.map_err(|_| Failure::connection_broken(unsent_bodies.is_none()))?;
+            send_result.map_err(|_| AttemptFailure::connection_broken(unsent_bodies.is_none()))?;
         }
-        let protocol_failure = || Failure {
+        let protocol_failure = || AttemptFailure {
             may_have_applied: true,
             ..unexpected_response()
         };
@@ -206,14 +206,14 @@ impl Client {
                     let write_result = call
                         .write_chunk(bodies.freeze(), remote_buffer, chunk_index)
                         .await;
-                    write_result.map_err(|_| Failure::connection_broken(true))?;
+                    write_result.map_err(|_| AttemptFailure::connection_broken(true))?;
                 }
                 RequestEvent::ItemResults(next_results) if item_results.len() < item_count => {
                     item_results.extend(next_results);
                 }
                 RequestEvent::Reply(reply) => break reply,
                 RequestEvent::Broken(_) => {
-                    return Err(Failure::connection_broken(unsent_bodies.is_none()));
+                    return Err(AttemptFailure::connection_broken(unsent_bodies.is_none()));
                 }
                 _ => return Err(protocol_failure()),
             }
@@ -221,18 +221,20 @@ impl Client {
         if reply.result? != Response::BatchDone || item_results.len() != item_count {
             return Err(protocol_failure());
         }
-        let served = Served {
+        let transport_info = Served {
             carrier: link.transport_name().to_owned(),
             fabric: reply.node_transport,
         };
-        let results = item_results.into_iter().map(|item| match item.result? {
-            Response::Stored { etag, checksums } => Ok(Stored {
-                etag,
-                checksums,
-                served: served.clone(),
-            }),
-            _ => Err(protocol_failure()),
-        });
+        let results = item_results
+            .into_iter()
+            .map(|item_result| match item_result.result? {
+                Response::Stored { etag, checksums } => Ok(Stored {
+                    etag,
+                    checksums,
+                    served: transport_info.clone(),
+                }),
+                _ => Err(protocol_failure()),
+            });
         Ok(results.collect())
     }
 }
@@ -251,7 +253,7 @@ impl PutItem {
 /// Groups the small items into as few requests as the protocol's limits allow. Omits items whose
 /// body or descriptor is too large for a batch.
 async fn plan_requests(link: &Link, bucket: &str, items: &[PutItem]) -> Vec<RequestItems> {
-    let (mut requests, mut request) = (Vec::new(), RequestItems::default());
+    let (mut requests, mut current_request) = (Vec::new(), RequestItems::default());
     for (index, item) in items.iter().enumerate() {
         let body_bytes = item.body.len();
         if body_bytes > BATCHED_OBJECT_BYTES_MAX {
@@ -273,16 +275,16 @@ async fn plan_requests(link: &Link, bucket: &str, items: &[PutItem]) -> Vec<Requ
         if descriptor_bytes > ITEM_BYTES_PER_MESSAGE_MAX {
             continue;
         }
-        if request.body_bytes + body_bytes > PUT_MANY_BYTES_MAX
-            || request.descriptor_bytes + descriptor_bytes > REQUEST_DESCRIPTOR_BYTES_MAX
+        if current_request.body_bytes + body_bytes > PUT_MANY_BYTES_MAX
+            || current_request.descriptor_bytes + descriptor_bytes > REQUEST_DESCRIPTOR_BYTES_MAX
         {
-            requests.push(std::mem::take(&mut request));
+            requests.push(std::mem::take(&mut current_request));
         }
-        request.item_indexes.push(index);
-        request.descriptors.push(descriptor);
-        request.body_bytes += body_bytes;
-        request.descriptor_bytes += descriptor_bytes;
+        current_request.item_indexes.push(index);
+        current_request.descriptors.push(descriptor);
+        current_request.body_bytes += body_bytes;
+        current_request.descriptor_bytes += descriptor_bytes;
     }
-    requests.extend((!request.descriptors.is_empty()).then_some(request));
+    requests.extend((!current_request.descriptors.is_empty()).then_some(current_request));
     requests
 }

@@ -6,7 +6,7 @@
 //! Invariant: a chunk is verified, granted again or returned to the caller only after its grant has
 //! been revoked.
 
-use crate::native::error::{Error, Failure, unexpected_response};
+use crate::native::error::{AttemptFailure, Error, unexpected_response};
 use crate::native::link::{GRANT_TTL, Link};
 use crate::native::node_links::NodeLinks;
 use std::collections::BTreeMap;
@@ -50,7 +50,7 @@ impl ChunkedBuffer {
         chunk: Chunk,
         gateway_link: &Link,
         node_links: &NodeLinks,
-    ) -> Result<ChunkGrant, Failure> {
+    ) -> Result<ChunkGrant, AttemptFailure> {
         let mut chunk_buffer = match self.granted_chunks.remove(&chunk.offset) {
             Some(granted_chunk) => granted_chunk.grant.seal().await.into_buffer(),
             None => self
@@ -105,7 +105,7 @@ impl ChunkedBuffer {
         expected_digests: Vec<[u8; 32]>,
         gateway_link: &Link,
         node_links: &NodeLinks,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), AttemptFailure> {
         for expected_digest in expected_digests {
             let granted_chunk = self.granted_chunks.remove(&offset);
             let GrantedChunk { grant, node_id } = granted_chunk.ok_or_else(unexpected_response)?;
@@ -116,7 +116,7 @@ impl ChunkedBuffer {
                 node_id
                     .into_iter()
                     .for_each(|node| node_links.disconnect_and_back_off(node));
-                return Err(Failure::not_applied(Error::Corrupt));
+                return Err(AttemptFailure::not_applied(Error::Corrupt));
             }
             offset += data.len() as u64;
             self.verified_bytes += data.len();

@@ -13,7 +13,7 @@
 
 mod chunks;
 
-use super::error::{Error, Failure, unexpected_response};
+use super::error::{AttemptFailure, Error, unexpected_response};
 use super::link::{Call, Link, Reply, RequestEvent, RequestGrants, UnsentRequest};
 use super::node_links::NodeLinks;
 use super::results::Served;
@@ -47,12 +47,12 @@ impl ReadVerifier {
         link: &Link,
         data: &[u8],
         expected_digest: [u8; 32],
-    ) -> Result<(), Failure> {
+    ) -> Result<(), AttemptFailure> {
         match self.0 {
             Some(verified_bytes) if verified_bytes == data.len() => Ok(()),
             Some(_) => Err(unexpected_response()),
             None if link.digest_kind.digest(data).await == expected_digest => Ok(()),
-            None => Err(Failure::not_applied(Error::Corrupt)),
+            None => Err(AttemptFailure::not_applied(Error::Corrupt)),
         }
     }
 }
@@ -65,7 +65,7 @@ pub(super) async fn read(
     request: Request,
     (grant, destination_range): (Grant, Range<usize>),
     response_timeout: Duration,
-) -> (Option<Buffer>, Result<ReadResponse, Failure>) {
+) -> (Option<Buffer>, Result<ReadResponse, AttemptFailure>) {
     let grants = RequestGrants {
         write_grant: Some(grant),
         ..RequestGrants::default()
@@ -122,24 +122,24 @@ async fn finish_read(
     link: &Link,
     reply: Result<Reply, RequestGrants>,
     chunked_buffer: Option<ChunkedBuffer>,
-) -> (Option<Buffer>, Result<ReadResponse, Failure>) {
+) -> (Option<Buffer>, Result<ReadResponse, AttemptFailure>) {
     let verified_bytes = chunked_buffer
         .as_ref()
         .map(|buffer| buffer.verified_prefix_len().unwrap_or(0));
     let (grants, result) = match reply {
         Ok(reply) => {
-            let served = Served {
+            let transport_info = Served {
                 carrier: link.transport_name().to_owned(),
                 fabric: reply.node_transport,
             };
             let result = reply.result.map(|response| ReadResponse {
                 response,
-                served,
+                served: transport_info,
                 verifier: ReadVerifier(verified_bytes),
             });
-            (reply.grants, result.map_err(Failure::from))
+            (reply.grants, result.map_err(AttemptFailure::from))
         }
-        Err(grants) => (grants, Err(Failure::connection_broken(false))),
+        Err(grants) => (grants, Err(AttemptFailure::connection_broken(false))),
     };
     let buffer = match chunked_buffer {
         Some(chunked_buffer) => chunked_buffer.into_buffer().await,
@@ -147,7 +147,7 @@ async fn finish_read(
     };
     match buffer {
         Some(buffer) => (Some(buffer), result),
-        None => (None, Err(Failure::connection_broken(false))),
+        None => (None, Err(AttemptFailure::connection_broken(false))),
     }
 }
 
@@ -166,7 +166,7 @@ struct DirectReadAttempt {
     is_gateway_awaiting_grants: bool,
     /// The first failure. Once it is set, the read grants and verifies nothing more, and only waits
     /// for the gateway's final response.
-    failure: Option<Failure>,
+    failure: Option<AttemptFailure>,
 }
 
 impl DirectReadAttempt {
@@ -192,17 +192,20 @@ impl DirectReadAttempt {
         }
     }
 
-    async fn grant_assigned_chunks(&mut self, chunks: Vec<Chunk>) -> Result<(), Failure> {
+    async fn grant_assigned_chunks(&mut self, chunks: Vec<Chunk>) -> Result<(), AttemptFailure> {
         self.is_gateway_awaiting_grants = true;
         if self.failure.is_some() {
             return Ok(());
         }
         if let Some(grant) = self.call.take_write_grant() {
-            let buffer = grant.seal().await.into_buffer();
-            self.chunked_buffer = Some(ChunkedBuffer::new(buffer, self.destination_range.clone()));
+            let destination_buffer = grant.seal().await.into_buffer();
+            self.chunked_buffer = Some(ChunkedBuffer::new(
+                destination_buffer,
+                self.destination_range.clone(),
+            ));
         }
         // If there is no buffer, the request has already ended. The next event reports why.
-        let Some(buffer) = &mut self.chunked_buffer else {
+        let Some(chunked_buffer) = &mut self.chunked_buffer else {
             return Ok(());
         };
         let node_ids = chunks.iter().filter_map(|chunk| chunk.node).collect();
@@ -210,7 +213,7 @@ impl DirectReadAttempt {
         let mut chunk_grants = Vec::with_capacity(chunks.len());
         for chunk in chunks {
             chunk_grants.push(
-                buffer
+                chunked_buffer
                     .grant_chunk(chunk, &self.link, &self.node_links)
                     .await?,
             );
@@ -223,15 +226,15 @@ impl DirectReadAttempt {
         &mut self,
         offset: u64,
         expected_digests: Vec<[u8; 32]>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), AttemptFailure> {
         if self.failure.is_some() {
             return Ok(());
         }
-        let buffer = self
+        let chunked_buffer = self
             .chunked_buffer
             .as_mut()
             .ok_or_else(unexpected_response)?;
-        buffer
+        chunked_buffer
             .revoke_and_verify(offset, expected_digests, &self.link, &self.node_links)
             .await
     }
@@ -258,10 +261,10 @@ impl Drop for CancelOnDrop {
         let Some(mut direct_read) = self.0.take() else {
             return;
         };
-        if let Some(buffer) = &mut direct_read.chunked_buffer {
-            buffer.revoke_node_grants();
+        if let Some(chunked_buffer) = &mut direct_read.chunked_buffer {
+            chunked_buffer.revoke_node_grants();
         }
-        direct_read.failure = Some(Failure::connection_broken(false));
+        direct_read.failure = Some(AttemptFailure::connection_broken(false));
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(async move { drop(direct_read.receive_until_reply().await) });
         }

@@ -5,11 +5,13 @@
 //! A request names a version or a handle in a suffix of the bucket name. This suffix is called a
 //! selector (`VersionSelector`).
 
-use crate::native::error::{Error, Failure, unexpected_response};
+use crate::native::error::{AttemptFailure, Error, unexpected_response};
 use crate::native::link::{Link, RequestEvent, RequestGrants};
 use crate::native::objects::object_request;
 use crate::native::retry::{RetrySafety, RetryState};
-use crate::native::versions::{is_selector_unsupported_error, translate_unsupported_error};
+use crate::native::versions::{
+    is_selector_unsupported_error, translate_unsupported_selector_error,
+};
 use crate::native::{Client, GetOptions, Route};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,9 +24,9 @@ use tenfour_types::native::{
 };
 
 /// The result of opening one object in a batch.
-pub(super) type OpenItemResult = Result<(SessionPin, ObjectInfo), Failure>;
+pub(super) type OpenItemResult = Result<(SessionPin, ObjectInfo), AttemptFailure>;
 
-pub(super) enum Binding {
+pub(super) enum HandleBinding {
     Pinned(SessionPin),
     Unpinned {
         /// The bucket name. If the object was opened by version id, a selector follows the name, as
@@ -32,7 +34,7 @@ pub(super) enum Binding {
         bucket_with_selector: String,
         /// True if the object was opened over HTTP. False if it was opened over RDMA, on a gateway
         /// that is too old to support handles.
-        is_http: bool,
+        was_opened_over_http: bool,
     },
 }
 
@@ -60,7 +62,7 @@ pub(super) fn is_version_gone(error: &Error) -> bool {
     )
 }
 
-impl Binding {
+impl HandleBinding {
     pub(super) async fn open(
         client: &Client,
         (bucket, key): (&str, &str),
@@ -76,7 +78,7 @@ impl Binding {
             .append_to(bucket);
         let bucket_with_selector = &*bucket_with_selector;
         let attempt_once = |route| async move {
-            let (head_response, is_http) = match route {
+            let (head_response, was_opened_over_http) = match route {
                 Route::Http(http) => (http.head(bucket_with_selector, key, options).await?, true),
                 Route::Rdma(link) => {
                     let bucket_with_open_selector =
@@ -108,14 +110,14 @@ impl Binding {
             Ok((
                 Self::Unpinned {
                     bucket_with_selector,
-                    is_http,
+                    was_opened_over_http,
                 },
                 head_response.object,
             ))
         };
         let mut retry_state = RetryState::new(client, RetrySafety::ReadOnly);
         let result = client.with_retries(&mut retry_state, attempt_once).await;
-        result.map_err(|error| translate_unsupported_error(bucket_with_selector, error))
+        result.map_err(|error| translate_unsupported_selector_error(bucket_with_selector, error))
     }
 
     /// Returns the bucket name, followed by any selector that a GET needs to read the opened
@@ -133,7 +135,7 @@ impl Binding {
         }
     }
 
-    pub(super) async fn route<'a>(&self, client: &'a Client) -> Result<Route<'a>, Failure> {
+    pub(super) async fn route<'a>(&self, client: &'a Client) -> Result<Route<'a>, AttemptFailure> {
         match self {
             Self::Pinned(pin) => Ok(Route::Rdma(pin.link.clone())),
             Self::Unpinned { .. } => client.choose_route().await,
@@ -145,9 +147,10 @@ impl Binding {
     pub(super) async fn needs_reopening(&self, client: &Client) -> bool {
         match self {
             Self::Pinned(pin) => !pin.link.is_usable(),
-            Self::Unpinned { is_http, .. } => {
-                *is_http && matches!(client.choose_route().await, Ok(Route::Rdma(_)))
-            }
+            Self::Unpinned {
+                was_opened_over_http,
+                ..
+            } => *was_opened_over_http && matches!(client.choose_route().await, Ok(Route::Rdma(_))),
         }
     }
 }
@@ -157,7 +160,7 @@ impl SessionPin {
         client: Client,
         link: Arc<Link>,
         request: Request,
-    ) -> Result<(Self, ObjectInfo), Failure> {
+    ) -> Result<(Self, ObjectInfo), AttemptFailure> {
         let bucket = VersionSelector::split_bucket_field(&request.bucket)
             .0
             .to_owned();
@@ -172,7 +175,7 @@ impl SessionPin {
         client: Client,
         bucket: String,
         keys: Vec<String>,
-    ) -> Result<Option<Vec<OpenItemResult>>, Failure> {
+    ) -> Result<Option<Vec<OpenItemResult>>, AttemptFailure> {
         let Route::Rdma(link) = client.choose_route().await? else {
             return Ok(None);
         };
@@ -204,23 +207,25 @@ impl SessionPin {
                 break;
             }
         }
-        let (mut keys, mut results) = (keys.into_iter(), Vec::new());
+        let (mut remaining_keys, mut results) = (keys.into_iter(), Vec::new());
         let reply = loop {
             match call.next_event(client.response_timeout(0)).await {
-                RequestEvent::ItemResults(items) => {
-                    for (item, key) in items.into_iter().zip(&mut keys) {
-                        results.push(item.result.map_err(Failure::from).and_then(|response| {
-                            Self::from_response(&client, link.clone(), (&bucket, key), response)
-                        }));
+                RequestEvent::ItemResults(item_results) => {
+                    for (item_result, key) in item_results.into_iter().zip(&mut remaining_keys) {
+                        results.push(item_result.result.map_err(AttemptFailure::from).and_then(
+                            |response| {
+                                Self::from_response(&client, link.clone(), (&bucket, key), response)
+                            },
+                        ));
                     }
                 }
                 RequestEvent::Reply(reply) => break reply,
-                RequestEvent::Broken(_) => return Err(Failure::connection_broken(false)),
+                RequestEvent::Broken(_) => return Err(AttemptFailure::connection_broken(false)),
                 _ => {}
             }
         };
         match reply.result? {
-            Response::BatchDone if keys.next().is_none() => Ok(Some(results)),
+            Response::BatchDone if remaining_keys.next().is_none() => Ok(Some(results)),
             _ => Err(unexpected_response()),
         }
     }
@@ -230,7 +235,7 @@ impl SessionPin {
         link: Arc<Link>,
         (bucket, key): (&str, String),
         response: Response,
-    ) -> Result<(Self, ObjectInfo), Failure> {
+    ) -> Result<(Self, ObjectInfo), AttemptFailure> {
         let Response::Opened {
             handle: handle_id,
             object,
@@ -257,7 +262,7 @@ impl SessionPin {
         &self,
         operation: HandleOperation,
         timeout: Duration,
-    ) -> impl Future<Output = Result<Response, Failure>> + Send + use<> {
+    ) -> impl Future<Output = Result<Response, AttemptFailure>> + Send + use<> {
         let link = self.link.clone();
         let request = object_request(
             &self.bucket_with_selector,
@@ -268,7 +273,7 @@ impl SessionPin {
             let mut call = link.register_call(RequestGrants::default()).await?;
             call.send(request).await?;
             let reply = call.wait_for_reply(timeout).await;
-            let reply = reply.map_err(|_| Failure::connection_broken(false))?;
+            let reply = reply.map_err(|_| AttemptFailure::connection_broken(false))?;
             Ok(reply.result?)
         }
     }
@@ -291,7 +296,7 @@ impl SessionPin {
             .remove(&self.handle_id);
         let close_request = self.send_operation(HandleOperation::Close, self.close_timeout);
         Some(self.runtime.spawn(async move {
-            if let Err(Failure { error, .. }) = close_request.await {
+            if let Err(AttemptFailure { error, .. }) = close_request.await {
                 tracing::debug!(%error, "failed to close an object handle; the gateway will release it when the session ends");
             }
         }))

@@ -56,7 +56,7 @@ impl LoadedCopy {
         pin: &SessionPin,
         object_size: u64,
         options: &OpenOptions,
-        unmap_signal: oneshot::Sender<()>,
+        unmap_tx: oneshot::Sender<()>,
     ) -> Result<Self, Error> {
         let link: &Link = &pin.link;
         let connection = &link.core.connection;
@@ -76,7 +76,7 @@ impl LoadedCopy {
             }
             let guard = LoadedCopyGuard {
                 is_withdrawn: is_withdrawn.clone(),
-                _unmap_signal: unmap_signal,
+                _unmap_tx: unmap_tx,
             };
             state.loaded_copies.insert(pin.handle_id, guard);
         }
@@ -90,12 +90,12 @@ impl LoadedCopy {
         let (access_path, table_entries) = match access {
             LoadedObjectAccess::Mapped { token, bytes } => {
                 let map_result = connection.map_export(token, bytes as usize).await;
-                let mut data = map_result.map_err(unavailable_error)?;
-                if kind != BlockChecksumKind::Crc64 || data.len() < object_size + table_bytes {
+                let mut mapping = map_result.map_err(unavailable_error)?;
+                if kind != BlockChecksumKind::Crc64 || mapping.len() < object_size + table_bytes {
                     return Err(unexpected_response().into());
                 }
-                let checksum_entries = data.split_off(object_size).slice(..table_bytes);
-                (Source::Mapped(data), checksum_entries)
+                let checksum_entries = mapping.split_off(object_size).slice(..table_bytes);
+                (Source::Mapped(mapping), checksum_entries)
             }
             LoadedObjectAccess::Granted {
                 data,
@@ -159,32 +159,32 @@ impl LoadedCopy {
     /// Copies from the mapping at `offset` into `destination`. The range must lie within the
     /// object. Returns whether the data matches its checksums, or `None` if the copy is not mapped.
     pub(super) fn read_from_mapping(&self, offset: u64, destination: &mut [u8]) -> Option<bool> {
-        let data = self.mapping()?;
+        let mapping = self.mapping()?;
         let range = offset as usize..offset as usize + destination.len();
         let block_aligned_range = self.checksum_table.align_to_blocks(range.clone());
         let mut crc_check = self
             .checksum_table
             .start_crc_check(block_aligned_range.clone())?;
-        crc_check.update(&data[block_aligned_range.start..range.start]);
-        let source_chunks = data[range.clone()].chunks(COPY_CHUNK_BYTES);
+        crc_check.update(&mapping[block_aligned_range.start..range.start]);
+        let source_chunks = mapping[range.clone()].chunks(COPY_CHUNK_BYTES);
         for (chunk, source) in destination.chunks_mut(COPY_CHUNK_BYTES).zip(source_chunks) {
             chunk.copy_from_slice(source);
             crc_check.update(chunk);
         }
-        crc_check.update(&data[range.end..block_aligned_range.end]);
+        crc_check.update(&mapping[range.end..block_aligned_range.end]);
         Some(self.stop_using_if_invalid(crc_check.matches()))
     }
 
     /// Returns `range` of the mapping, and whether it matches its checksums. The range must lie
     /// within the object. Returns `None` if the copy is not mapped.
     pub(super) fn verified_view(&self, range: Range<u64>) -> Option<(Bytes, bool)> {
-        let data = self.mapping()?;
+        let mapping = self.mapping()?;
         let range = range.start as usize..range.end as usize;
         let block_aligned_range = self.checksum_table.align_to_blocks(range.clone());
         let is_valid = self
             .checksum_table
-            .verify(block_aligned_range.start, &data[block_aligned_range]);
-        Some((data.slice(range), self.stop_using_if_invalid(is_valid)))
+            .verify(block_aligned_range.start, &mapping[block_aligned_range]);
+        Some((mapping.slice(range), self.stop_using_if_invalid(is_valid)))
     }
 
     /// Reads from `offset` into `destination` with RDMA READs. The range must lie within the
@@ -215,7 +215,7 @@ impl LoadedCopy {
     }
 }
 
-/// Reads `range` with RDMA READs, and passes each chunk with its offset to `consume`, in order.
+/// Reads `range` with RDMA READs, and passes each chunk with its offset to `on_chunk`, in order.
 /// `grants` give read access to consecutive ranges of the gateway's memory.
 ///
 /// Posts no READ after the gateway has withdrawn the copy. The gateway is then about to revoke the
@@ -224,7 +224,7 @@ async fn rdma_read_granted_range(
     (connection, is_withdrawn): (&Connection, &AtomicBool),
     grants: &[Remote],
     range: Range<usize>,
-    mut consume: impl FnMut(usize, &[u8]),
+    mut on_chunk: impl FnMut(usize, &[u8]),
 ) -> Option<()> {
     let pool = connection.pool();
     let (mut position, mut reads_in_flight) = (range.start, VecDeque::new());
@@ -255,6 +255,6 @@ async fn rdma_read_granted_range(
         let Some((offset, completion)) = reads_in_flight.pop_front() else {
             return Some(());
         };
-        consume(offset, &completion.await.ok()?);
+        on_chunk(offset, &completion.await.ok()?);
     }
 }

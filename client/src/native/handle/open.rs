@@ -2,7 +2,7 @@
 //! to a gateway session, which keeps the version readable. If that session ends, the handle reopens
 //! the same version and is bound to the new session.
 
-use super::binding::{Binding, OpenItemResult, SessionPin, is_version_gone};
+use super::binding::{HandleBinding, OpenItemResult, SessionPin, is_version_gone};
 use super::{HandleInner, ObjectHandle, permanent_error, replace_locked};
 use crate::native::{Client, Error, ListOptions};
 use std::pin::Pin;
@@ -45,7 +45,7 @@ impl Client {
     ) -> Result<ObjectHandle, Error> {
         let version_id = options.version.as_deref();
         let binding_and_object =
-            Binding::open(self, (bucket, key), version_id, Conditions::default()).await?;
+            HandleBinding::open(self, (bucket, key), version_id, Conditions::default()).await?;
         Ok(self
             .finish_opening((bucket, key), binding_and_object, options)
             .await)
@@ -55,7 +55,7 @@ impl Client {
     async fn finish_opening(
         &self,
         (bucket, key): (&str, &str),
-        (binding, object): (Binding, ObjectInfo),
+        (binding, object): (HandleBinding, ObjectInfo),
         options: &OpenOptions,
     ) -> ObjectHandle {
         let handle = ObjectHandle {
@@ -69,7 +69,7 @@ impl Client {
                 reopen_lock: tokio::sync::Mutex::default(),
                 load_lock: tokio::sync::Mutex::default(),
                 was_load_requested: AtomicBool::new(false),
-                gateway_copy: RwLock::default(),
+                loaded_copy: RwLock::default(),
                 reload_at: RwLock::default(),
                 checksum_mismatch_count: AtomicU64::new(0),
             }),
@@ -101,7 +101,7 @@ impl Client {
             // If the whole batch fails, ignore the error. `finish_opening_batch` then opens each
             // key individually, with retries.
             let batch_results = match tokio::spawn(open_future).await {
-                Ok(Ok(Some(items))) => items,
+                Ok(Ok(Some(item_results))) => item_results,
                 _ => Vec::new(),
             };
             results.extend(
@@ -132,7 +132,7 @@ impl Client {
                 tasks.spawn(async move {
                     let result = match batch_result {
                         Some(Ok((pin, object))) => {
-                            let binding_and_object = (Binding::Pinned(pin), object);
+                            let binding_and_object = (HandleBinding::Pinned(pin), object);
                             Ok(client
                                 .finish_opening((&bucket, &key), binding_and_object, &options)
                                 .await)
@@ -217,16 +217,16 @@ impl ObjectHandle {
     /// Opens the same object version again, after a read through `failed_binding` has failed. Does
     /// nothing if another read has already replaced that binding. The gateway checks permissions as
     /// for any other open.
-    pub(super) async fn reopen(&self, failed_binding: &Arc<Binding>) -> Result<(), Error> {
+    pub(super) async fn reopen(&self, failed_binding: &Arc<HandleBinding>) -> Result<(), Error> {
         let inner = &*self.inner;
         let _guard = inner.reopen_lock.lock().await;
-        if !Arc::ptr_eq(&self.binding()?, failed_binding) {
+        if !Arc::ptr_eq(&self.current_binding()?, failed_binding) {
             return Ok(());
         }
-        replace_locked(&inner.gateway_copy, None);
+        replace_locked(&inner.loaded_copy, None);
         let bucket_and_key = (self.bucket(), self.key());
         let open_version = |version_id| {
-            Binding::open(
+            HandleBinding::open(
                 &inner.client,
                 bucket_and_key,
                 version_id,

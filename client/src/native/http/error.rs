@@ -2,17 +2,17 @@
 //! it can be retried.
 
 use crate::ClientError;
-use crate::native::error::{Error, Failure};
+use crate::native::error::{AttemptFailure, Error};
 use crate::xml::element_text;
 use http::StatusCode;
 use tenfour_types::native::{Refusal, Retry};
 
-pub(super) fn classify_http_error(error: ClientError, is_mutation: bool) -> Failure {
+pub(super) fn classify_http_error(error: ClientError, is_mutation: bool) -> AttemptFailure {
     match error {
         ClientError::Status {
             status: StatusCode::NOT_MODIFIED,
             ..
-        } => Failure::not_applied(Error::NotModified),
+        } => AttemptFailure::not_applied(Error::NotModified),
         ClientError::Status { status, text } => {
             let reported_code = element_text(&text, "Code");
             let has_s3_error_code = reported_code.is_some();
@@ -29,11 +29,11 @@ pub(super) fn classify_http_error(error: ClientError, is_mutation: bool) -> Fail
             }
             rejection.into()
         }
-        ClientError::Unreachable(_) => Failure::connection_broken(false),
+        ClientError::Unreachable(_) => AttemptFailure::connection_broken(false),
         ClientError::Connection(_) | ClientError::TimedOut => {
-            Failure::connection_broken(is_mutation)
+            AttemptFailure::connection_broken(is_mutation)
         }
-        other => Failure::not_applied(Error::Http(other)),
+        other => AttemptFailure::not_applied(Error::Http(other)),
     }
 }
 

@@ -1,7 +1,7 @@
 //! Formats and parses S3's HTTP headers: conditions, ranges, ETags, checksums and dates.
 
 use crate::native::config::GetOptions;
-use crate::native::error::{Failure, unexpected_response};
+use crate::native::error::{AttemptFailure, unexpected_response};
 use ::base64::Engine as _;
 use ::base64::engine::general_purpose::STANDARD;
 use http::{HeaderMap, HeaderName};
@@ -109,7 +109,7 @@ pub(super) const CHECKSUM_MODE_HEADER: &str = "x-amz-checksum-mode";
 /// Builds the range, condition and checksum-mode headers of a GET or HEAD. Rejects an empty or
 /// inverted range, as a gateway does over RDMA. If such a range were sent, the HTTP server would
 /// ignore it and return the whole object.
-pub(super) fn read_request_headers(options: &GetOptions) -> Result<HeaderList, Failure> {
+pub(super) fn read_request_headers(options: &GetOptions) -> Result<HeaderList, AttemptFailure> {
     let Conditions {
         matches: if_match,
         none_matches: if_none_match,
@@ -165,7 +165,7 @@ pub(super) fn read_request_headers(options: &GetOptions) -> Result<HeaderList, F
 
 /// Builds the error for a request that the client rejects without sending it. It is the same error
 /// that a gateway would return over RDMA.
-fn local_rejection(code: &str, message: impl Into<String>) -> Failure {
+fn local_rejection(code: &str, message: impl Into<String>) -> AttemptFailure {
     Refusal {
         code: code.to_owned(),
         message: message.into(),
@@ -174,7 +174,7 @@ fn local_rejection(code: &str, message: impl Into<String>) -> Failure {
     .into()
 }
 
-pub(super) fn invalid_name_error(error: NameError) -> Failure {
+pub(super) fn invalid_name_error(error: NameError) -> AttemptFailure {
     let code = match error {
         NameError::Bucket => "InvalidBucketName",
         NameError::Key => "KeyTooLongError",
@@ -189,7 +189,7 @@ fn is_stored_header(name: &str) -> bool {
 
 /// Returns a copy of `headers`, or fails if one of them cannot be stored with an object or sent
 /// over HTTP.
-pub(super) fn validate_stored_headers(headers: &Headers) -> Result<HeaderList, Failure> {
+pub(super) fn validate_stored_headers(headers: &Headers) -> Result<HeaderList, AttemptFailure> {
     let is_valid_name = |name: &str| HeaderName::from_lowercase(name.as_bytes()).is_ok();
     for (name, value) in &headers.0 {
         if !(is_stored_header(name) || ATTRIBUTE_REQUEST_HEADERS.contains(&name.as_str()))
@@ -213,7 +213,9 @@ pub(super) fn validate_stored_headers(headers: &Headers) -> Result<HeaderList, F
 
 /// Parses a GET or HEAD response's headers into the object's metadata and the half-open byte range
 /// that the response covers.
-pub(super) fn parse_object_info(headers: &HeaderMap) -> Result<(ObjectInfo, (u64, u64)), Failure> {
+pub(super) fn parse_object_info(
+    headers: &HeaderMap,
+) -> Result<(ObjectInfo, (u64, u64)), AttemptFailure> {
     let header_value = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     let content_length: u64 = header_value("content-length")
         .and_then(|text| text.parse().ok())
@@ -254,12 +256,12 @@ fn decode_rfc2047(value: &[u8]) -> Option<String> {
 
 /// Parses a `Content-Range` such as `bytes 2-4/10` into a half-open range and the object size.
 fn parse_content_range(text: &str) -> Option<((u64, u64), u64)> {
-    let (bounds, object_size) = text.strip_prefix("bytes ")?.split_once('/')?;
+    let (bounds, object_size_text) = text.strip_prefix("bytes ")?.split_once('/')?;
     let (first, last) = bounds.split_once('-')?;
     let (first, last): (u64, u64) = (first.parse().ok()?, last.parse().ok()?);
     Some((
         (first, last.checked_add(1).filter(|end| *end >= first)?),
-        object_size.parse().ok()?,
+        object_size_text.parse().ok()?,
     ))
 }
 
@@ -298,13 +300,13 @@ pub(super) fn checksums_from_headers(headers: &HeaderMap) -> Vec<Checksum> {
 }
 
 pub(super) fn parse_checksum(kind: ChecksumKind, text: &str) -> Option<Checksum> {
-    let (value, part_count) = match text.split_once('-') {
-        Some((value, part_count_text)) => (value, Some(part_count_text.parse().ok()?)),
+    let (base64_text, part_count) = match text.split_once('-') {
+        Some((base64_text, part_count_text)) => (base64_text, Some(part_count_text.parse().ok()?)),
         None => (text, None),
     };
     Some(Checksum {
         kind,
-        value: STANDARD.decode(value).ok()?,
+        value: STANDARD.decode(base64_text).ok()?,
         parts: part_count,
     })
 }
@@ -322,15 +324,15 @@ fn format_http_date(unix_seconds: i64) -> String {
     );
     let yyyymmdd = tenfour_types::native::login::format_date(days_since_epoch);
     let date_field = |range: std::ops::Range<usize>| yyyymmdd.get(range).unwrap_or_default();
-    let month = date_field(4..6)
+    let month_name = date_field(4..6)
         .parse::<usize>()
         .ok()
         .and_then(|month| MONTH_NAMES.get(month.wrapping_sub(1)));
     let weekday = WEEKDAYS_STARTING_AT_EPOCH
         .get(usize::try_from(days_since_epoch.rem_euclid(7)).unwrap_or(0));
-    let (weekday, month) = (
+    let (weekday, month_name) = (
         weekday.copied().unwrap_or_default(),
-        month.copied().unwrap_or_default(),
+        month_name.copied().unwrap_or_default(),
     );
     let (hour, minute, second) = (
         second_of_day / 3600,
@@ -338,7 +340,7 @@ fn format_http_date(unix_seconds: i64) -> String {
         second_of_day % 60,
     );
     format!(
-        "{weekday}, {} {month} {} {hour:02}:{minute:02}:{second:02} GMT",
+        "{weekday}, {} {month_name} {} {hour:02}:{minute:02}:{second:02} GMT",
         date_field(6..8),
         date_field(0..4)
     )
@@ -347,8 +349,8 @@ fn format_http_date(unix_seconds: i64) -> String {
 /// Parses a date such as `Sun, 06 Nov 1994 08:49:37 GMT` into Unix milliseconds.
 fn parse_http_date_ms(text: &str) -> Option<u64> {
     let mut words = text.split_whitespace().skip(1);
-    let (day, month, year) = (words.next()?, words.next()?, words.next()?);
-    let month_number = MONTH_NAMES.iter().position(|name| *name == month)? + 1;
+    let (day, month_name, year) = (words.next()?, words.next()?, words.next()?);
+    let month_number = MONTH_NAMES.iter().position(|name| *name == month_name)? + 1;
     to_unix_ms(&format!("{year}{month_number:02}{day}"), words.next()?)
 }
 
@@ -416,7 +418,8 @@ mod tests {
 
     #[test]
     fn requests_that_http_cannot_express_are_rejected() {
-        let error_code = |failure: Failure| failure.error.code().unwrap_or_default().to_owned();
+        let error_code =
+            |failure: AttemptFailure| failure.error.code().unwrap_or_default().to_owned();
         for (start, end) in [(0, 0), (5, 5), (5, 2)] {
             let options = GetOptions {
                 range: Range::From(start, Some(end)),

@@ -19,12 +19,12 @@ const UPSTREAM_LOST_RESPONSE: &str = "HTTP/1.1 503 Service Unavailable\r\nconten
 
 /// Starts a mock HTTP server, and returns a client for it. On each connection, the server sends
 /// `response` after `delay`, and then sends nothing more.
-async fn start_mock_server_client(response: &'static str, delay: Duration) -> Client {
-    start_mock_with_handler(move |_| response, delay).await
+async fn client_with_fixed_response(response: &'static str, delay: Duration) -> Client {
+    client_with_mock_handler(move |_| response, delay).await
 }
 
-/// Like `start_mock_server_client`, with a response that depends on the request.
-async fn start_mock_with_handler(
+/// Like `client_with_fixed_response`, with a response that depends on the request.
+async fn client_with_mock_handler(
     respond: impl Fn(&str) -> &'static str + Clone + Send + 'static,
     delay: Duration,
 ) -> Client {
@@ -78,7 +78,7 @@ async fn head_test_object(client: &Client) -> Result<(), Error> {
 
 #[tokio::test]
 async fn response_timeout_grows_with_transfer_size() {
-    let slow_client = start_mock_server_client(OK_RESPONSE, 3 * RESPONSE_TIMEOUT).await;
+    let slow_client = client_with_fixed_response(OK_RESPONSE, 3 * RESPONSE_TIMEOUT).await;
     let start_time = Instant::now();
     put_object_of_size(&slow_client, 1 << 20).await.unwrap();
     assert!(start_time.elapsed() > 2 * RESPONSE_TIMEOUT);
@@ -94,7 +94,7 @@ async fn response_timeout_grows_with_transfer_size() {
 #[tokio::test]
 async fn unresponsive_rdma_endpoint_does_not_block_http_fallback() {
     let silent_listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let mut client = start_mock_server_client(OK_RESPONSE, Duration::ZERO).await;
+    let mut client = client_with_fixed_response(OK_RESPONSE, Duration::ZERO).await;
     let config = &mut Arc::get_mut(&mut client.inner).unwrap().config;
     config.endpoints = vec![Endpoint::Tcp(silent_listener.local_addr().unwrap())];
     config.connect_deadline = Duration::from_secs(3600);
@@ -144,7 +144,7 @@ async fn call_gives_up_after_connect_timeout_if_server_never_responded() {
         matches!(head_result, Err(Error::Broken)) && !unreachable_client.has_reached_server(),
         "{head_result:?}"
     );
-    let failing_client = start_mock_server_client(BAD_GATEWAY_RESPONSE, Duration::ZERO).await;
+    let failing_client = client_with_fixed_response(BAD_GATEWAY_RESPONSE, Duration::ZERO).await;
     head_test_object(&failing_client).await.unwrap_err();
     assert!(failing_client.has_reached_server());
 }
@@ -155,7 +155,7 @@ async fn proxy_failure_leaves_outcome_unknown_only_for_writes() {
         (BAD_GATEWAY_RESPONSE, "InternalError"),
         (UPSTREAM_LOST_RESPONSE, "ServiceUnavailable"),
     ] {
-        let failing_client = start_mock_server_client(response, Duration::ZERO).await;
+        let failing_client = client_with_fixed_response(response, Duration::ZERO).await;
         let put_result = put_object_of_size(&failing_client, 100).await;
         assert!(
             matches!(put_result, Err(Error::OutcomeUnknown)),
@@ -187,10 +187,10 @@ async fn head_retries_without_checksums_when_access_is_denied() {
             OK_RESPONSE
         }
     };
-    let client = start_mock_with_handler(respond, Duration::ZERO).await;
+    let client = client_with_mock_handler(respond, Duration::ZERO).await;
     head_test_object(&client).await.unwrap();
     let error =
-        head_test_object(&start_mock_server_client(FORBIDDEN_RESPONSE, Duration::ZERO).await)
+        head_test_object(&client_with_fixed_response(FORBIDDEN_RESPONSE, Duration::ZERO).await)
             .await
             .unwrap_err();
     assert_eq!(error.code(), Some("AccessDenied"));
@@ -200,7 +200,7 @@ async fn head_retries_without_checksums_when_access_is_denied() {
 async fn response_for_wrong_range_is_rejected() {
     const WHOLE_OBJECT_RESPONSE: &str = "HTTP/1.1 200 OK\r\netag: \"00000000000000000000000000000000\"\r\ncontent-length: \
          3\r\nconnection: close\r\n\r\nabc";
-    let client = start_mock_server_client(WHOLE_OBJECT_RESPONSE, Duration::ZERO).await;
+    let client = client_with_fixed_response(WHOLE_OBJECT_RESPONSE, Duration::ZERO).await;
     let buffer = client.buffer(3).await.unwrap();
     let options = GetOptions {
         range: super::Range::From(1, Some(2)),

@@ -71,7 +71,7 @@ pub(super) fn parse_versions(xml: &str) -> Option<(Vec<VersionEntry>, Option<Str
         VersionEntry::CommonPrefix(prefix) => (prefix.clone(), false, 0),
     };
     entries.sort_by_cached_key(sort_key);
-    let next_token = (element_text(xml, "IsTruncated")? == "true").then(|| {
+    let token_if_truncated = (element_text(xml, "IsTruncated")? == "true").then(|| {
         let version_id_marker = element_text(xml, "NextVersionIdMarker").unwrap_or_default();
         Some(format!(
             "{version_id_marker} {}",
@@ -80,7 +80,7 @@ pub(super) fn parse_versions(xml: &str) -> Option<(Vec<VersionEntry>, Option<Str
     });
     Some((
         entries,
-        match next_token {
+        match token_if_truncated {
             Some(next_token) => Some(next_token?),
             None => None,
         },

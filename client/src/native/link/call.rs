@@ -8,7 +8,7 @@
 //! and releases its grants.
 
 use super::{Link, Reply, RequestEvent, RequestGrants, SlotGuard};
-use crate::native::error::{Error, Failure};
+use crate::native::error::{AttemptFailure, Error};
 use std::sync::Arc;
 use std::time::Duration;
 use tenfour_rdma::{Buffer, Frozen, Grant, OperationError, Remote};
@@ -48,7 +48,7 @@ impl Call {
     }
 
     /// Sends the request.
-    pub(in crate::native) async fn send(&mut self, request: Request) -> Result<(), Failure> {
+    pub(in crate::native) async fn send(&mut self, request: Request) -> Result<(), AttemptFailure> {
         self.send_message(&self.build_message(request)).await
     }
 
@@ -56,7 +56,7 @@ impl Call {
     pub(in crate::native) async fn send_message(
         &mut self,
         message: &ToGateway,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), AttemptFailure> {
         self.link
             .sign_and_send(message)
             .await
@@ -71,12 +71,12 @@ impl Call {
         &mut self,
         staging_buffer: Buffer,
         slot_guard: SlotGuard<'_>,
-        message: &[u8],
+        message_bytes: &[u8],
         object_data: &[u8],
-    ) -> Result<(), Failure> {
+    ) -> Result<(), AttemptFailure> {
         let result = self
             .link
-            .write_slot(staging_buffer, slot_guard, message, object_data)
+            .write_slot(staging_buffer, slot_guard, message_bytes, object_data)
             .await;
         result.map_err(|error| self.to_send_failure(error))?;
         self.is_sent = true;
@@ -133,7 +133,7 @@ impl Call {
         &self,
         chunk_data: Frozen,
         remote_region: Remote,
-        chunk_index: u32,
+        chunk_number: u32,
     ) -> Result<(), OperationError> {
         self.link
             .write_then_send(
@@ -141,7 +141,7 @@ impl Call {
                 remote_region,
                 &ToGateway::Written {
                     request_id: self.request_id,
-                    chunk_number: chunk_index,
+                    chunk_number,
                 },
             )
             .await
@@ -183,15 +183,15 @@ impl Call {
         }
     }
 
-    fn to_send_failure(&self, error: OperationError) -> Failure {
+    fn to_send_failure(&self, error: OperationError) -> AttemptFailure {
         match error {
-            OperationError::MessageTooLong => Failure::not_applied(Error::Buffer(
+            OperationError::MessageTooLong => AttemptFailure::not_applied(Error::Buffer(
                 "the request's bucket name, key and headers exceed the maximum message size",
             )),
             OperationError::LocalProtection => {
-                Failure::not_applied(Error::Buffer("the buffer belongs to another client"))
+                AttemptFailure::not_applied(Error::Buffer("the buffer belongs to another client"))
             }
-            _ => Failure::connection_broken(false),
+            _ => AttemptFailure::connection_broken(false),
         }
     }
 }

@@ -49,6 +49,6 @@ pub(super) fn customer_key_to_send(
         Some(_) if !connection.is_encrypted() => Err(Error::Untrusted(
             "the connection is not encrypted, so the customer key cannot be sent",
         )),
-        key => Ok(key.clone()),
+        customer_key => Ok(customer_key.clone()),
     }
 }

@@ -57,13 +57,13 @@ async fn receive_until_error(core: &LinkCore, frame_verifier: &mut FrameVerifier
             ToClient::Closing(rejection) => return Error::Refused(rejection),
             ToClient::WriteHere {
                 request_id,
-                chunk_number: chunk_index,
+                chunk_number,
                 remote,
             } => {
                 deliver_event(
                     core,
                     request_id,
-                    RequestEvent::ChunkDestination(chunk_index, remote),
+                    RequestEvent::ChunkDestination(chunk_number, remote),
                 );
             }
             ToClient::Entries {

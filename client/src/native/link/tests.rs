@@ -79,7 +79,7 @@ impl MockGatewayFixture {
             requests_max: 8,
             transport: "tcp".to_owned(),
         };
-        let link = Link::start(
+        let link = Link::start_after_login(
             client_connection.unwrap(),
             (FrameSigner::new([1; 32]), FrameVerifier::new([2; 32])),
             welcome,
@@ -99,7 +99,7 @@ impl MockGatewayFixture {
         let inner = ClientInner {
             config,
             domain: client_domain,
-            http: None,
+            http_client: None,
             shared_link,
             copied_bytes,
             cuda_devices,
@@ -222,19 +222,19 @@ async fn get_rejected_before_sending_returns_its_buffer() {
         .await;
     assert!(matches!(result, Err(Error::Buffer(_))), "{result:?}");
     // A GET into another client's buffer also fails before it is sent, and also returns the buffer.
-    let foreign_buffer = MockGatewayFixture::new()
+    let other_client_buffer = MockGatewayFixture::new()
         .await
         .client
         .buffer(10)
         .await
         .unwrap();
-    let (foreign_buffer, result) = fixture
+    let (other_client_buffer, result) = fixture
         .client
-        .get_object("bucket", "key", foreign_buffer, &GetOptions::default())
+        .get_object("bucket", "key", other_client_buffer, &GetOptions::default())
         .await;
     assert!(matches!(result, Err(Error::Buffer(_))), "{result:?}");
     assert_eq!(
-        (buffer.unwrap().len(), foreign_buffer.unwrap().len()),
+        (buffer.unwrap().len(), other_client_buffer.unwrap().len()),
         (100, 10)
     );
     assert_eq!(fixture.pending_request_and_free_slot_counts(), (0, 1));
@@ -310,13 +310,13 @@ async fn reconnects_on_gateway_shutdown_but_not_on_request_error() {
     let options = GetOptions::default();
     let mut reject_next_request = async |message: &str| {
         let (request_id, _) = fixture.next_request(&mut frame_verifier).await;
-        let error = Refusal {
+        let rejection = Refusal {
             code: "ServiceUnavailable".to_owned(),
             message: message.to_owned(),
             retry: Retry::Later,
         };
         fixture
-            .send_reply(&mut frame_signer, request_id, Err(error))
+            .send_reply(&mut frame_signer, request_id, Err(rejection))
             .await;
     };
     let reject_both_attempts = async {
@@ -366,7 +366,7 @@ async fn fails_over_from_unavailable_gateway() {
             "ServiceUnavailable".to_owned(),
             "The metadata cannot be reached.".to_owned(),
         );
-        let error = Refusal {
+        let rejection = Refusal {
             code,
             message,
             retry: Retry::Later,
@@ -375,7 +375,7 @@ async fn fails_over_from_unavailable_gateway() {
         let failing_since = tokio::time::Instant::now().checked_sub(TIMEOUT);
         fixture.link.core.lock_state().unavailable_since = failing_since;
         fixture
-            .send_reply(&mut FrameSigner::new([2; 32]), request_id, Err(error))
+            .send_reply(&mut FrameSigner::new([2; 32]), request_id, Err(rejection))
             .await;
         drop(other_listener.accept().await.unwrap());
     };
@@ -454,13 +454,13 @@ async fn oversized_get_is_split_into_ranges() {
                     let Range::From(start, Some(end)) = read.range else {
                         panic!("{read:?}")
                     };
-                    let range_bytes = &object_data[start as usize..end as usize];
+                    let range_data = &object_data[start as usize..end as usize];
                     let mut gateway_buffer = fixture
                         .gateway_domain
                         .pool()
-                        .try_lease(range_bytes.len())
+                        .try_lease(range_data.len())
                         .unwrap();
-                    gateway_buffer.copy_from_slice(range_bytes);
+                    gateway_buffer.copy_from_slice(range_data);
                     fixture
                         .gateway_connection
                         .write(gateway_buffer.freeze(), destination, None)
@@ -470,7 +470,7 @@ async fn oversized_get_is_split_into_ranges() {
                     Response::Read {
                         object,
                         range: (start, end),
-                        digest: *blake3::hash(range_bytes).as_bytes(),
+                        digest: *blake3::hash(range_data).as_bytes(),
                     }
                 }
                 other => panic!("{other:?}"),

@@ -43,7 +43,7 @@ async fn disconnected_client(endpoints: Vec<Endpoint>) -> Client {
     };
     let mut client = Client::connect(http_config).await.unwrap();
     let inner = Arc::get_mut(&mut client.inner).unwrap();
-    (inner.config, inner.http) = (test_config(endpoints), None);
+    (inner.config, inner.http_client) = (test_config(endpoints), None);
     inner.lock_shared_link().has_connected = true;
     client
 }

@@ -10,7 +10,7 @@ mod disks;
 mod environment;
 mod ranges;
 
-use super::{ClusterSection, GatewayFile, MetaFile, NodeFile, strip_bom, with_hints};
+use super::{ClusterSection, GatewayFile, MetaFile, NodeFile, add_hints_to_error, strip_bom};
 use anyhow::{Context, Result, bail};
 use disks::{DISK_ID_RANGE_PER_NODE, expand_disks};
 pub use ranges::expand_ranges;
@@ -357,7 +357,7 @@ impl SharedConfig {
     }
 
     /// Returns the options of `role` on `host`, in the form of a per-process file.
-    pub fn process_config(&self, host: &Host, role: &'static str) -> Result<Table> {
+    pub fn expand_process_config(&self, host: &Host, role: &'static str) -> Result<Table> {
         let Some(host_options) = host.role_options.get(role) else {
             return Err(RoleNotOnHostError {
                 host: host.name.clone(),
@@ -567,14 +567,14 @@ pub fn read_process_config<T: ProcessFile>(path: &Path, host_name: Option<&str>)
     let display_path = path.display();
     let mut config = if SharedConfig::is_shared_file(&table) {
         let shared_config = SharedConfig::from_table(table)
-            .map_err(|error| with_hints(error, path))
+            .map_err(|error| add_hints_to_error(error, path))
             .with_context(|| format!("{display_path} is not a valid configuration"))?;
         let host_result = host_name.map_or_else(
             || shared_config.this_host(),
             |name| shared_config.find_host(name),
         );
         host_result
-            .and_then(|host| shared_config.process_config(host, T::ROLE))
+            .and_then(|host| shared_config.expand_process_config(host, T::ROLE))
             .with_context(|| display_path.to_string())?
     } else {
         table
@@ -582,7 +582,7 @@ pub fn read_process_config<T: ProcessFile>(path: &Path, host_name: Option<&str>)
     environment::apply_overrides(&mut config, T::ROLE, std::env::vars())?;
     config
         .try_into()
-        .map_err(|error| with_hints(error.into(), path))
+        .map_err(|error| add_hints_to_error(error.into(), path))
         .with_context(|| {
             format!(
                 "{display_path} is not a valid configuration for `tenfour {}`",
@@ -599,7 +599,7 @@ pub fn read_cluster_section(path: &Path) -> Result<ClusterSection> {
     let error_context = || format!("{display_path} is not a valid configuration");
     if SharedConfig::is_shared_file(&table) {
         let cluster = SharedConfig::from_table(table)
-            .map_err(|error| with_hints(error, path))
+            .map_err(|error| add_hints_to_error(error, path))
             .with_context(error_context)?
             .cluster_table();
         table = Table::from_iter([("cluster".to_owned(), Value::Table(cluster))]);
@@ -611,7 +611,7 @@ pub fn read_cluster_section(path: &Path) -> Result<ClusterSection> {
         .with_context(error_context)?;
     section
         .try_into()
-        .map_err(|error| with_hints(error.into(), path))
+        .map_err(|error| add_hints_to_error(error.into(), path))
         .with_context(error_context)
 }
 
@@ -670,7 +670,7 @@ gateway = { region = "us-1" }
     fn parse_role_config<T: ProcessFile>(host_name: &str) -> Result<T> {
         let shared_config = SharedConfig::from_table(SAMPLE_SHARED_FILE.parse().unwrap())?;
         Ok(shared_config
-            .process_config(shared_config.find_host(host_name)?, T::ROLE)?
+            .expand_process_config(shared_config.find_host(host_name)?, T::ROLE)?
             .try_into()?)
     }
 
@@ -765,7 +765,7 @@ gateway = { region = "us-1" }
         );
         let parse_meta_config = |host_name| {
             shared_config
-                .process_config(shared_config.find_host(host_name).unwrap(), "meta")
+                .expand_process_config(shared_config.find_host(host_name).unwrap(), "meta")
                 .unwrap()
                 .try_into::<MetaFile>()
         };
@@ -802,7 +802,7 @@ gateway = { region = "us-1" }
         );
         assert!(
             shared_config
-                .process_config(shared_config.find_host("storage-1").unwrap(), "node")
+                .expand_process_config(shared_config.find_host("storage-1").unwrap(), "node")
                 .is_err()
         );
     }
@@ -819,7 +819,7 @@ gateway = { region = "us-1" }
             let result = shared_config.and_then(|shared_config| {
                 let host = shared_config.find_host("edge")?;
                 shared_config
-                    .process_config(host, "node")
+                    .expand_process_config(host, "node")
                     .and_then(|table| Ok(table.try_into::<NodeFile>()?))
             });
             format!("{:#}", result.err().unwrap())

@@ -3,10 +3,10 @@
 
 use super::plan::NODES_MAX;
 use super::{LocalClusterOptions, METADATA_REPLICAS};
-use crate::config::{self, Credentials, Plan};
+use crate::config::{self, Credentials, LocalClusterPlan};
 use crate::files::{PathContext, write_private_text};
 use crate::local::addresses::{assign_ips_round_robin, find_free_addresses};
-use crate::local::capacity::node_capacity;
+use crate::local::capacity::compute_node_capacity;
 use crate::local::keys;
 use anyhow::{Result, bail};
 use rand::RngExt;
@@ -15,7 +15,10 @@ use std::path::Path;
 
 /// Creates a new cluster's files in `cluster_dir`. The plan is written last, so that after a crash the
 /// next start finds no plan and starts over.
-pub(super) fn create_cluster(cluster_dir: &Path, options: &LocalClusterOptions) -> Result<Plan> {
+pub(super) fn create_cluster(
+    cluster_dir: &Path,
+    options: &LocalClusterOptions,
+) -> Result<LocalClusterPlan> {
     let unexpected_entries: Vec<String> = fs::read_dir(cluster_dir)
         .with_path(cluster_dir)?
         .filter_map(|entry| entry.ok()?.file_name().into_string().ok())
@@ -52,7 +55,7 @@ pub(super) fn create_cluster(cluster_dir: &Path, options: &LocalClusterOptions) 
         &format!("{}\n", hex::encode(rng.random::<[u8; 32]>())),
     )?;
     let replica_ips = assign_ips_round_robin(&options.fabric.metadata_addresses, METADATA_REPLICAS);
-    let plan = Plan {
+    let plan = LocalClusterPlan {
         format: 1,
         cluster: hex::encode(rng.random::<[u8; 16]>()),
         region: options
@@ -62,7 +65,7 @@ pub(super) fn create_cluster(cluster_dir: &Path, options: &LocalClusterOptions) 
         nodes: node_count,
         removed: Vec::new(),
         metadata: find_free_addresses(&replica_ips, &[])?,
-        node_capacity: node_capacity(cluster_dir, node_count)?,
+        node_capacity: compute_node_capacity(cluster_dir, node_count)?,
     };
     config::write_private_toml(&cluster_dir.join("cluster.toml"), &plan)?;
     Ok(plan)

@@ -21,7 +21,7 @@ pub use plan::{add_nodes, node_dir, remove_node};
 
 use crate::config::{
     self, AuditSection, ClusterSection, Credentials, DiskSection, EventsSection, GatewayFile,
-    KmsSection, MetaFile, NodeFile, Plan, defaults,
+    KmsSection, LocalClusterPlan, MetaFile, NodeFile, defaults,
 };
 use crate::connect::cluster_section_from_plan;
 use crate::files::PathContext;
@@ -89,14 +89,14 @@ pub struct LocalClusterOptions {
     pub metadata_backup_every: Period,
     /// How long a "day" in lifecycle rules lasts.
     pub lifecycle_day: Period,
-    pub encrypt: bool,
+    pub encrypt_by_default: bool,
     /// Whether SSE-C keys are accepted over plain HTTP.
     pub sse_c_without_tls: bool,
     /// Which requests may use Signature Version 2: `off` (none), `presigned` (presigned URLs only)
     /// or `on` (all).
     pub sigv2_mode: String,
     /// Targets for bucket event notifications.
-    pub event_destinations: Vec<EventsSection>,
+    pub event_targets: Vec<EventsSection>,
     /// Key services for SSE-KMS.
     pub kms: Vec<KmsSection>,
     pub audit_log_path: Option<PathBuf>,
@@ -108,7 +108,7 @@ pub struct LocalClusterOptions {
 /// value exists.
 pub struct ClusterLayout {
     pub cluster_dir: PathBuf,
-    pub plan: Plan,
+    pub plan: LocalClusterPlan,
     /// The root user's keys.
     pub credentials: Credentials,
     console_address_and_reservation: Option<(SocketAddr, Option<PortReservation>)>,
@@ -142,7 +142,7 @@ impl ClusterLayout {
         let lock = lock_cluster_dir(&cluster_dir)?;
         let plan_path = cluster_dir.join("cluster.toml");
         let plan = if plan_path.exists() {
-            let plan: Plan = config::read_toml_file(&plan_path)?;
+            let plan: LocalClusterPlan = config::read_toml_file(&plan_path)?;
             plan::check_options_match_cluster(&plan, &options, &cluster_dir)?;
             plan
         } else {
@@ -386,7 +386,7 @@ impl ClusterLayout {
             assign_ips_round_robin(&self.options.fabric.node_addresses, node_id as usize);
         let network_address = node_ips
             .last()
-            .map(|host| SocketAddr::new(*host, 0).to_string());
+            .map(|ip| SocketAddr::new(*ip, 0).to_string());
         let socket_path = socket_directory
             .join(node_name(node_id))
             .with_extension("s3");
@@ -489,7 +489,7 @@ impl ClusterLayout {
             metadata_backup_every: self.options.metadata_backup_every,
             metadata_backups_kept: defaults::backups_kept(),
             lifecycle_day: self.options.lifecycle_day,
-            encrypt: self.options.encrypt,
+            encrypt: self.options.encrypt_by_default,
             sse_c_without_tls: self.options.sse_c_without_tls,
             sigv2: self.options.sigv2_mode.clone(),
             tls: self.options.tls.clone(),
@@ -499,7 +499,7 @@ impl ClusterLayout {
             proxies: None,
             master_key_file: self.master_key_file.clone(),
             bucket_logs_every: defaults::bucket_logs_every(),
-            events: self.options.event_destinations.clone(),
+            events: self.options.event_targets.clone(),
             kms: self.options.kms.clone(),
             audit: self.options.audit_log_path.as_deref().map(|log_path| {
                 AuditSection::for_file(gateway_audit_log_path(log_path, gateway_name))
@@ -570,7 +570,7 @@ pub fn lock_cluster_dir(cluster_dir: &Path) -> Result<File> {
 /// Returns the directory for the cluster's Unix sockets. This is normally `run` in the cluster's
 /// directory. If that would make the socket paths too long, it is `tenfour-<cluster id>` in the
 /// system's temporary directory.
-fn socket_dir(cluster_dir: &Path, plan: &Plan) -> PathBuf {
+fn socket_dir(cluster_dir: &Path, plan: &LocalClusterPlan) -> PathBuf {
     let run_dir = cluster_dir.join("run");
     if run_dir.join("node-00.sock").as_os_str().len() <= SOCKET_PATH_BYTES_MAX {
         run_dir
@@ -581,7 +581,7 @@ fn socket_dir(cluster_dir: &Path, plan: &Plan) -> PathBuf {
 
 /// Creates the directory that `socket_dir` returns, and returns its path. Only the process that
 /// runs the cluster may call this.
-fn create_socket_dir(cluster_dir: &Path, plan: &Plan) -> Result<PathBuf> {
+fn create_socket_dir(cluster_dir: &Path, plan: &LocalClusterPlan) -> Result<PathBuf> {
     let dir = socket_dir(cluster_dir, plan);
     create_private(&dir).context("failed to create the directory for the cluster's sockets")?;
     Ok(dir)

@@ -6,7 +6,7 @@
 //! left for the operator to delete.
 
 use super::{ClusterLayout, LocalClusterOptions, create_socket_dir, node_name};
-use crate::config::{self, Credentials, MetaFile, Plan};
+use crate::config::{self, Credentials, LocalClusterPlan, MetaFile};
 use crate::files::PathContext;
 use crate::log::report_info;
 use crate::process::meta::bootstrap_marker_paths;
@@ -39,11 +39,11 @@ impl ClusterLayout {
         replica_name: &str,
         replica_dir: &Path,
     ) -> Result<()> {
-        for marker in bootstrap_marker_paths(&self.config_file(replica_name), replica_dir) {
-            match fs::remove_file(&marker) {
+        for marker_path in bootstrap_marker_paths(&self.config_file(replica_name), replica_dir) {
+            match fs::remove_file(&marker_path) {
                 Err(error) if error.kind() != ErrorKind::NotFound => {
                     return Err(error)
-                        .with_context(|| format!("failed to remove {}", marker.display()));
+                        .with_context(|| format!("failed to remove {}", marker_path.display()));
                 }
                 _ => {}
             }
@@ -53,7 +53,8 @@ impl ClusterLayout {
 
     /// Rereads the plan, and writes configuration files for the nodes that were added to it.
     pub fn reload_plan(&mut self) -> Result<()> {
-        let plan: Plan = config::read_toml_file(&self.cluster_dir.join("cluster.toml"))?;
+        let plan: LocalClusterPlan =
+            config::read_toml_file(&self.cluster_dir.join("cluster.toml"))?;
         let old_node_ids = self.plan.node_ids();
         let added_node_ids: Vec<u32> = plan
             .node_ids()
@@ -74,14 +75,14 @@ impl ClusterLayout {
 /// Rejects options that contradict the existing cluster's plan or root credentials. If only the
 /// root secret key differs, prints a notice instead, because the key may have been rotated.
 pub(super) fn check_options_match_cluster(
-    plan: &Plan,
+    plan: &LocalClusterPlan,
     options: &LocalClusterOptions,
     cluster_dir: &Path,
 ) -> Result<()> {
-    let dir = cluster_dir.display();
+    let display_dir = cluster_dir.display();
     if plan.format != 1 {
         bail!(
-            "{dir}: cluster.toml has format version {}, which needs a newer release of tenfour",
+            "{display_dir}: cluster.toml has format version {}, which needs a newer release of tenfour",
             plan.format
         );
     }
@@ -91,7 +92,7 @@ pub(super) fn check_options_match_cluster(
         .filter(|count| *count as usize != node_count)
     {
         bail!(
-            "{dir} contains a cluster of {node_count} nodes; omit --nodes {requested_count} (use `tenfour \
+            "{display_dir} contains a cluster of {node_count} nodes; omit --nodes {requested_count} (use `tenfour \
              admin node add` to add nodes), or choose another directory with --data"
         );
     }
@@ -101,7 +102,7 @@ pub(super) fn check_options_match_cluster(
         .filter(|region| **region != plan.region)
     {
         bail!(
-            "{dir} contains a cluster in region {}; omit --region {region}, or choose another \
+            "{display_dir} contains a cluster in region {}; omit --region {region}, or choose another \
              directory with --data",
             plan.region
         );
@@ -112,7 +113,7 @@ pub(super) fn check_options_match_cluster(
             if requested_credentials.access_key != stored_credentials.access_key =>
         {
             bail!(
-                "{dir} contains a cluster whose root access key differs from TENFOUR_ACCESS_KEY; \
+                "{display_dir} contains a cluster whose root access key differs from TENFOUR_ACCESS_KEY; \
              unset that variable and TENFOUR_SECRET_KEY, or choose another directory with --data"
             )
         }
@@ -121,7 +122,7 @@ pub(super) fn check_options_match_cluster(
         {
             report_info(&format!(
                 "TENFOUR_SECRET_KEY is out of date: the root user's current secret key is in \
-                 {dir}/credentials"
+                 {display_dir}/credentials"
             ));
         }
         _ => {}
@@ -160,7 +161,7 @@ pub fn remove_node(cluster_dir: &Path, node_id: u32) -> Result<bool> {
 /// Updates the plan under a lock on the directory, which serializes changes across processes.
 fn update_plan<T>(
     cluster_dir: &Path,
-    apply_change: impl FnOnce(&mut Plan) -> Result<T>,
+    apply_change: impl FnOnce(&mut LocalClusterPlan) -> Result<T>,
 ) -> Result<T> {
     let path = cluster_dir.join("cluster.toml");
     let dir_handle = File::open(cluster_dir).with_context(|| {
@@ -170,7 +171,7 @@ fn update_plan<T>(
         )
     })?;
     dir_handle.lock().with_path(cluster_dir)?;
-    let mut plan: Plan = config::read_toml_file(&path)?;
+    let mut plan: LocalClusterPlan = config::read_toml_file(&path)?;
     let outcome = apply_change(&mut plan)?;
     config::write_private_toml(&path, &plan)?;
     Ok(outcome)
@@ -187,8 +188,8 @@ mod tests {
     use std::os::unix::fs::{MetadataExt, chown, symlink};
     use tenfour_report::units::ByteSize;
 
-    fn sample_plan(cluster_id: u128) -> Plan {
-        Plan {
+    fn sample_plan(cluster_id: u128) -> LocalClusterPlan {
+        LocalClusterPlan {
             format: 1,
             cluster: format!("{cluster_id:032x}"),
             region: "here".to_owned(),

@@ -11,7 +11,7 @@ use tenfour_types::limits::DATA_SHARDS;
 use crate::kernel::dispatch::common_length;
 
 /// Size of ISA-L's lookup tables for one coefficient, in bytes.
-const TABLE_BYTES: usize = 32;
+const TABLE_BYTES_PER_COEFFICIENT: usize = 32;
 
 type InitTablesFn = unsafe extern "C" fn(c_int, c_int, *mut u8, *mut u8);
 type EncodeDataFn = unsafe extern "C" fn(c_int, c_int, c_int, *mut u8, *mut *mut u8, *mut *mut u8);
@@ -96,10 +96,10 @@ impl IsaL {
     pub(crate) fn build_tables(&self, rows: &[[u8; DATA_SHARDS]]) -> IsaLTables {
         let mut coefficients = rows.concat();
         let mut tables = IsaLTables {
-            bytes: vec![0; TABLE_BYTES * coefficients.len()],
+            bytes: vec![0; TABLE_BYTES_PER_COEFFICIENT * coefficients.len()],
             rows: rows.len(),
         };
-        // SAFETY: `tables` has `TABLE_BYTES` bytes for each byte of `coefficients`, as ISA-L requires.
+        // SAFETY: `tables` has `TABLE_BYTES_PER_COEFFICIENT` bytes for each byte of `coefficients`, as ISA-L requires.
         unsafe {
             (self.init_tables)(
                 DATA_SHARDS as c_int,

@@ -95,14 +95,14 @@ impl Words for WordVector {
         // SAFETY: the CPU supports the instruction set and 64 bytes of each input are readable.
         unsafe {
             let mut words = [Self::splat(0); BLOCK_WORDS];
-            let mut block_half_index = 0;
-            while block_half_index < 2 {
+            let mut half_index = 0;
+            while half_index < 2 {
                 let mut rows =
-                    [_mm256_loadu_si256(inputs[0].add(offset + block_half_index * 32).cast()); 8];
+                    [_mm256_loadu_si256(inputs[0].add(offset + half_index * 32).cast()); 8];
                 let mut lane = 1;
                 while lane < 8 {
                     rows[lane] =
-                        _mm256_loadu_si256(inputs[lane].add(offset + block_half_index * 32).cast());
+                        _mm256_loadu_si256(inputs[lane].add(offset + half_index * 32).cast());
                     lane += 1;
                 }
                 // Transpose each group of four streams separately. Afterwards, the 128-bit half `h`
@@ -129,13 +129,13 @@ impl Words for WordVector {
                 let mut word_index = 0;
                 while word_index < 4 {
                     let [a, b] = [columns[word_index], columns[word_index + 4]];
-                    words[block_half_index * 8 + word_index] =
+                    words[half_index * 8 + word_index] =
                         Self(_mm256_permute2x128_si256::<0x20>(a, b));
-                    words[block_half_index * 8 + word_index + 4] =
+                    words[half_index * 8 + word_index + 4] =
                         Self(_mm256_permute2x128_si256::<0x31>(a, b));
                     word_index += 1;
                 }
-                block_half_index += 1;
+                half_index += 1;
             }
             words
         }

@@ -97,8 +97,8 @@ impl Words for WordVector {
                     [vtrn1q_u32(a, b), vtrn1q_u32(c, d)],
                     [vtrn2q_u32(a, b), vtrn2q_u32(c, d)],
                 );
-                let [first, third] = transpose_pairs(even_words);
-                let [second, fourth] = transpose_pairs(odd_words);
+                let [first, third] = transpose_word_pairs(even_words);
+                let [second, fourth] = transpose_word_pairs(odd_words);
                 (words[word_index], words[word_index + 1]) = (first, second);
                 (words[word_index + 2], words[word_index + 3]) = (third, fourth);
                 word_index += 4;
@@ -137,7 +137,7 @@ impl Words for WordVector {
 /// # Safety
 /// The CPU must support NEON.
 #[inline(always)]
-unsafe fn transpose_pairs([a, b]: [uint32x4_t; 2]) -> [WordVector; 2] {
+unsafe fn transpose_word_pairs([a, b]: [uint32x4_t; 2]) -> [WordVector; 2] {
     // SAFETY: guaranteed by the caller.
     unsafe {
         let (a, b) = (vreinterpretq_u64_u32(a), vreinterpretq_u64_u32(b));

@@ -138,17 +138,17 @@ async fn find_backup_lease(gateway: &Gateway) -> Result<Option<LeaseId>, Metadat
     }
 }
 
-/// Lets the group garbage collect data that was replaced before the log index `reads_below`.
+/// Lets the group garbage collect data that was replaced before the log index `log_index`.
 /// Repeated and delayed commands are harmless.
 async fn release_data_replaced_before(
     gateway: &Gateway,
     lease_id: LeaseId,
     group_id: MetaGroupId,
-    reads_below: u64,
+    log_index: u64,
 ) -> Result<(), MetadataError> {
     let command_ticket = gateway.lease().allocate_command();
     let watermark = Watermark {
-        reads_below,
+        reads_below: log_index,
         ..Watermark::default()
     };
     let command = IndexCommand::AdvanceWatermark {

@@ -29,7 +29,7 @@ const POLL_INTERVAL_RANGE: (Duration, Duration) =
 /// Interval between checks for full disks.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The backup hold is released after this many backup intervals without a new backup.
-const HOLD_MAX_INTERVALS: u32 = 6;
+const HOLD_INTERVALS_MAX: u32 = 6;
 /// A full backup's timeout is multiplied by the number of consecutive attempts that did not
 /// complete, up to this factor. With a fixed timeout, a backup that is slower than expected would
 /// never complete.
@@ -70,7 +70,7 @@ impl Gateway {
                 if are_automatic_backups_enabled {
                     backup_interval
                 } else {
-                    MANUAL_BACKUP_HOLD_DURATION / HOLD_MAX_INTERVALS
+                    MANUAL_BACKUP_HOLD_DURATION / HOLD_INTERVALS_MAX
                 }
                 .scaled(),
                 Instant::now(),
@@ -103,11 +103,11 @@ struct SchedulerTask {
 struct ObservedBackups {
     backup_interval: Duration,
     /// The most recently allocated backup number, and when it was first observed.
-    last_started: (u64, Instant),
+    last_started_backup: (u64, Instant),
     /// The number of the newest complete backup, and when it was first observed.
-    newest_complete: (u64, Instant),
+    newest_complete_backup: (u64, Instant),
     /// The number of the most recently started full backup, and when it was first observed.
-    last_full_started: (u64, Instant),
+    last_started_full_backup: (u64, Instant),
     /// Full backups started since the last one completed.
     full_backup_attempt_count: u32,
     /// Backup number of this gateway's most recent failed or cancelled attempt.
@@ -115,7 +115,7 @@ struct ObservedBackups {
     /// The current backoff after a failure, and when it ends. Retries are rate-limited because each
     /// failed attempt may leave backup chunks on the disks. Those are removed only when a backup
     /// completes.
-    backoff: (Duration, Instant),
+    backoff_and_end: (Duration, Instant),
 }
 
 impl SchedulerTask {
@@ -133,7 +133,7 @@ impl SchedulerTask {
                 self.release_hold_if_disk_full().await;
             }
             let series_status = match SeriesStatus::read(&self.gateway, self.retention).await {
-                Ok(series) => series,
+                Ok(series_status) => series_status,
                 Err(error) => {
                     tracing::warn!(%error, "failed to determine the age of the metadata backup");
                     continue;
@@ -157,7 +157,7 @@ impl SchedulerTask {
                     .gateway
                     .back_up_full(&series_status, None, &AtomicU64::default())
                     .await;
-                self.handle_backup_result(
+                self.handle_backup_error(
                     series_status.backup_series.backups.last_started_number + 1,
                     result.err(),
                 );
@@ -169,7 +169,7 @@ impl SchedulerTask {
     /// is needed.
     async fn take_due_backups(&mut self, series_status: &SeriesStatus) {
         while let Some((backup_number, backup_error)) = self.full_backup.try_join() {
-            self.handle_backup_result(backup_number, backup_error);
+            self.handle_backup_error(backup_number, backup_error);
         }
         let backups = &series_status.backup_series.backups;
         let (newest_number, can_take_incremental) = (
@@ -183,7 +183,7 @@ impl SchedulerTask {
                 // another gateway has taken a newer backup by then.
                 Ok(None) => self.unusable_base_number = newest_number,
                 Err(error) => {
-                    self.handle_backup_result(backups.last_started_number + 1, Some(error));
+                    self.handle_backup_error(backups.last_started_number + 1, Some(error));
                 }
             }
             return;
@@ -236,7 +236,7 @@ impl SchedulerTask {
         base_number.is_some() && self.unusable_base_number != base_number
     }
 
-    fn handle_backup_result(&mut self, backup_number: u64, backup_error: Option<BackupError>) {
+    fn handle_backup_error(&mut self, backup_number: u64, backup_error: Option<BackupError>) {
         let Some(error) = backup_error else { return };
         // A rejection means that another gateway won the race, so no backoff is needed.
         if !matches!(error, BackupError::Rejected(_)) {
@@ -247,7 +247,7 @@ impl SchedulerTask {
     }
 
     /// Advances the backup hold to the newest backup. Releases the hold instead if that backup is
-    /// older than `HOLD_MAX_INTERVALS` intervals.
+    /// older than `HOLD_INTERVALS_MAX` intervals.
     ///
     /// A failed backup attempt also creates a hold. If no backup has ever completed, that hold is
     /// released after the same period.
@@ -311,15 +311,16 @@ impl SchedulerTask {
 
 impl ObservedBackups {
     fn new(backup_interval: Duration, now: Instant) -> Self {
-        let (last_started, newest_complete, last_full_started) = ((0, now), (0, now), (0, now));
+        let (last_started_backup, newest_complete_backup, last_started_full_backup) =
+            ((0, now), (0, now), (0, now));
         Self {
             backup_interval,
-            last_started,
-            newest_complete,
-            last_full_started,
+            last_started_backup,
+            newest_complete_backup,
+            last_started_full_backup,
             full_backup_attempt_count: 0,
             last_failed_number: 0,
-            backoff: (Duration::ZERO, now),
+            backoff_and_end: (Duration::ZERO, now),
         }
     }
 
@@ -331,28 +332,28 @@ impl ObservedBackups {
     /// Records a failure of this gateway's own attempt, and increases the backoff.
     fn record_failure(&mut self, backup_number: u64, now: Instant) {
         self.last_failed_number = backup_number;
-        let backoff = (self.backoff.0 * 2)
+        let backoff = (self.backoff_and_end.0 * 2)
             .max(self.poll_interval())
             .min(self.backup_interval);
-        self.backoff = (backoff, now + backoff);
+        self.backoff_and_end = (backoff, now + backoff);
     }
 
     fn observe_backups(&mut self, backups: &BackupCatalog, now: Instant) {
-        if self.last_started.0 != backups.last_started_number {
-            self.last_started = (backups.last_started_number, now);
+        if self.last_started_backup.0 != backups.last_started_number {
+            self.last_started_backup = (backups.last_started_number, now);
         }
         let newest_number = backups
             .newest()
             .map_or(0, |newest_backup| newest_backup.number);
-        if self.newest_complete.0 != newest_number {
-            self.newest_complete = (newest_number, now);
-            self.backoff = (Duration::ZERO, now);
+        if self.newest_complete_backup.0 != newest_number {
+            self.newest_complete_backup = (newest_number, now);
+            self.backoff_and_end = (Duration::ZERO, now);
         }
     }
 
     fn observe_full_backups(&mut self, backup_series: &BackupSeries, now: Instant) {
-        if self.last_full_started.0 != backup_series.full_backups.last_started_number {
-            self.last_full_started = (backup_series.full_backups.last_started_number, now);
+        if self.last_started_full_backup.0 != backup_series.full_backups.last_started_number {
+            self.last_started_full_backup = (backup_series.full_backups.last_started_number, now);
             self.full_backup_attempt_count += 1;
         }
         if !backup_series.is_full_in_progress() {
@@ -362,7 +363,7 @@ impl ObservedBackups {
 
     /// Whether the backoff after a failed attempt has elapsed.
     fn is_backoff_over(&self, now: Instant) -> bool {
-        now >= self.backoff.1
+        now >= self.backoff_and_end.1
     }
 
     /// Whether some gateway appears to be storing a full backup.
@@ -376,16 +377,16 @@ impl ObservedBackups {
             + series_status
                 .full_backup_timeout(can_take_incremental)
                 .scaled();
-        let is_within_timeout = now - self.last_full_started.1
+        let is_within_timeout = now - self.last_started_full_backup.1
             < timeout * self.full_backup_attempt_count.clamp(1, TIMEOUT_FACTOR_MAX);
         series_status.backup_series.is_full_in_progress()
-            && self.last_full_started.0 != self.last_failed_number
+            && self.last_started_full_backup.0 != self.last_failed_number
             && is_within_timeout
     }
 
     /// Whether the newest complete backup is recent enough to keep the backup hold for it.
     fn is_newest_backup_recent(&self, now: Instant) -> bool {
-        now - self.newest_complete.1 < self.backup_interval * HOLD_MAX_INTERVALS
+        now - self.newest_complete_backup.1 < self.backup_interval * HOLD_INTERVALS_MAX
     }
 
     /// Whether some gateway appears to be taking a backup. An unfinished backup is presumed
@@ -396,10 +397,10 @@ impl ObservedBackups {
             + Duration::from_secs(newest_backup_bytes / EXPECTED_BACKUP_RATE_MIN).scaled();
         // Ignore an unfinished full backup: it is slow, and does not block incremental ones.
         let is_unfinished = backups.last_started_number > backups.highest_number()
-            && backups.last_started_number != self.last_full_started.0;
+            && backups.last_started_number != self.last_started_full_backup.0;
         is_unfinished
             && backups.last_started_number != self.last_failed_number
-            && now - self.last_started.1 < timeout
+            && now - self.last_started_backup.1 < timeout
     }
 
     /// Whether the next backup is due.
@@ -437,9 +438,9 @@ mod tests {
     #[test]
     fn timeout_for_another_gateways_backup_scales_with_its_size() {
         let start_time = Instant::now();
-        for (bytes, hours) in [(1 << 20, 0), (100 << 30, 1)] {
+        for (backup_bytes, hours) in [(1 << 20, 0), (100 << 30, 1)] {
             let (backups, mut observed_backups) = (
-                test_catalog(5, bytes),
+                test_catalog(5, backup_bytes),
                 ObservedBackups::new(BACKUP_INTERVAL, start_time),
             );
             observed_backups.observe_backups(&backups, start_time);
@@ -489,15 +490,15 @@ mod tests {
     fn own_failed_attempt_is_retried_with_backoff() {
         let mut now = Instant::now();
         let mut observed_backups = ObservedBackups::new(BACKUP_INTERVAL, now);
-        for (number, minutes) in (5..).zip([1, 2, 4, 8, 10, 10]) {
-            let backups = test_catalog(number, 1 << 20);
+        for (backup_number, backoff_minutes) in (5..).zip([1, 2, 4, 8, 10, 10]) {
+            let backups = test_catalog(backup_number, 1 << 20);
             observed_backups.observe_backups(&backups, now);
             assert!(
                 !observed_backups.is_backup_due(&backups, now),
                 "no backup is due while another gateway may be taking one"
             );
-            observed_backups.record_failure(number, now);
-            let backoff = Duration::from_secs(minutes * 60);
+            observed_backups.record_failure(backup_number, now);
+            let backoff = Duration::from_secs(backoff_minutes * 60);
             assert!(
                 !observed_backups.is_backup_due(&backups, now + backoff - Duration::from_secs(1))
             );

@@ -177,7 +177,7 @@ mod tests {
     use tenfour_types::MetaGroupId;
 
     /// Builds a series with one full backup and increments of the given sizes.
-    fn test_series(full_bytes: u64, increment_sizes: &[u64]) -> SeriesStatus {
+    fn test_series_status(full_bytes: u64, increment_sizes: &[u64]) -> SeriesStatus {
         let log_indexes = vec![(MetaGroupId(0), 3), (MetaGroupId(1), 30)];
         let to_backup_info = |(number, bytes)| BackupInfo {
             number,
@@ -223,39 +223,40 @@ mod tests {
     #[test]
     fn full_backup_is_due_after_many_increments_or_disk_loss() {
         let lost_disks = [DiskId(4)];
-        assert!(!test_series(1 << 40, &[1 << 30; 100]).needs_full_backup(&lost_disks));
+        assert!(!test_series_status(1 << 40, &[1 << 30; 100]).needs_full_backup(&lost_disks));
         assert!(
-            !test_series(1 << 20, &[1 << 20; 20]).needs_full_backup(&lost_disks),
+            !test_series_status(1 << 20, &[1 << 20; 20]).needs_full_backup(&lost_disks),
             "small increments do not trigger a full backup"
         );
-        assert!(test_series(1 << 40, &[1; 144]).needs_full_backup(&lost_disks));
-        assert!(test_series(1 << 30, &[1 << 28; 3]).needs_full_backup(&lost_disks));
-        assert!(test_series(1 << 40, &[]).needs_full_backup(&[DiskId(4), DiskId(5)]));
+        assert!(test_series_status(1 << 40, &[1; 144]).needs_full_backup(&lost_disks));
+        assert!(test_series_status(1 << 30, &[1 << 28; 3]).needs_full_backup(&lost_disks));
+        assert!(test_series_status(1 << 40, &[]).needs_full_backup(&[DiskId(4), DiskId(5)]));
     }
 
     #[test]
     fn increment_builds_on_newest_backup_of_same_series() {
-        let mut series = test_series(60 << 30, &[9]);
-        let (newest_backup, log_indexes) = series.increment_base().unwrap();
+        let mut series_status = test_series_status(60 << 30, &[9]);
+        let (newest_backup, log_indexes) = series_status.increment_base().unwrap();
         assert_eq!(
             (newest_backup.number, log_indexes),
             (2, GroupLogIndexes::from([(MetaGroupId(1), 30)]))
         );
         assert_eq!(
             (
-                series.full_backup_rate_limit(true),
-                series.full_backup_timeout(true).as_secs() / 3600
+                series_status.full_backup_rate_limit(true),
+                series_status.full_backup_timeout(true).as_secs() / 3600
             ),
             (FULL_BACKUP_RATE_MIN, 4)
         );
-        series.backup_series.full_backups.series_id = 0;
+        series_status.backup_series.full_backups.series_id = 0;
         assert!(
-            series.increment_base().is_none() && series.full_backup_timeout(false).as_secs() < 3600
+            series_status.increment_base().is_none()
+                && series_status.full_backup_timeout(false).as_secs() < 3600
         );
-        let timeout = series.full_backup_timeout(false);
-        series.backup_series.full_backups.retained.clear();
+        let timeout = series_status.full_backup_timeout(false);
+        series_status.backup_series.full_backups.retained.clear();
         assert_eq!(
-            series.full_backup_timeout(false),
+            series_status.full_backup_timeout(false),
             timeout,
             "without a listed full backup (as before feature level 3), the timeout must be the same"
         );

@@ -40,7 +40,7 @@ pub(super) struct BacklogState {
     pub(super) is_attempt_running: bool,
     /// Sequence numbers of the events that were delivered although an earlier event failed.
     pub(super) delivered_out_of_order: BTreeSet<u64>,
-    pub(super) rejections: RejectedEvents,
+    pub(super) rejected_events: RejectedEvents,
     backoff: Duration,
     retry_at: Instant,
 }
@@ -53,7 +53,7 @@ impl BacklogState {
             made_last_progress: false,
             is_attempt_running: false,
             delivered_out_of_order: BTreeSet::new(),
-            rejections: RejectedEvents::default(),
+            rejected_events: RejectedEvents::default(),
             backoff: Duration::ZERO,
             retry_at: now,
         }
@@ -68,7 +68,7 @@ impl BacklogState {
                 self.made_last_progress,
             ) = (backlog.delivered_below, now, false);
             self.delivered_out_of_order.clear();
-            self.rejections.trim_below(backlog.delivered_below);
+            self.rejected_events.trim_below(backlog.delivered_below);
         }
     }
 

@@ -97,7 +97,7 @@ struct PageOutcome {
     /// Sequence numbers of the events that were delivered or dropped although an earlier event
     /// failed.
     delivered_out_of_order: BTreeSet<u64>,
-    rejections: RejectedEvents,
+    rejected_events: RejectedEvents,
     /// Whether any event remains undelivered because of an error.
     has_failed: bool,
     is_page_full: bool,
@@ -148,20 +148,20 @@ impl DeliveryTask {
         let has_more = outcome.is_page_full && !outcome.has_failed;
         if let Some(state) = self.backlogs.get_mut(&backlog_id) {
             state.record_attempt(outcome.delivered_below, outcome.has_failed, Instant::now());
-            (state.delivered_out_of_order, state.rejections) =
-                (outcome.delivered_out_of_order, outcome.rejections);
+            (state.delivered_out_of_order, state.rejected_events) =
+                (outcome.delivered_out_of_order, outcome.rejected_events);
         }
         has_more
     }
 
     async fn poll_outboxes(&mut self) -> Result<(), MetadataError> {
         let metadata = self.gateway.metadata().clone();
-        let page_queries = metadata.index_groups().into_iter().map(async |group_id| {
+        let backlog_queries = metadata.index_groups().into_iter().map(async |group_id| {
             let page = read_event_page(&metadata, group_id, "", 0).await?;
             Ok::<_, MetadataError>((group_id, page.backlogs))
         });
         let (mut pending_backlogs, mut last_error) = (BTreeMap::new(), None);
-        for result in join_all(page_queries).await {
+        for result in join_all(backlog_queries).await {
             match result {
                 Ok((group_id, backlogs)) => {
                     let non_empty_backlogs = backlogs
@@ -209,13 +209,13 @@ impl DeliveryTask {
                     Duration::from_millis(heartbeat_age_ms) < LIVENESS_TIMEOUT.scaled()
                 })
             };
-            let live_gateways = status
+            let live_gateway_leases = status
                 .gateway_leases()
                 .filter(|(_, name)| !name.ends_with(super::COMMAND_GATEWAY_SUFFIX))
                 .map(|(lease, _)| lease)
                 .filter(is_alive)
                 .collect();
-            self.live_gateways = (Some(now), live_gateways);
+            self.live_gateways = (Some(now), live_gateway_leases);
         }
         Ok(())
     }
@@ -236,9 +236,9 @@ impl DeliveryTask {
         );
         let is_target_configured = self.gateway.state.event_targets.has_target(&backlog_id.1);
         let action = state.next_action(own_rank, is_target_configured, now);
-        let is_abandoned = action == BacklogAction::Discard
+        let should_discard = action == BacklogAction::Discard
             && !has_notification_rule_for(&self.gateway, &backlog_id.1);
-        if action != BacklogAction::Deliver && !is_abandoned {
+        if action != BacklogAction::Deliver && !should_discard {
             return;
         }
         state.is_attempt_running = true;
@@ -246,18 +246,18 @@ impl DeliveryTask {
             self.gateway.clone(),
             std::mem::take(&mut state.delivered_out_of_order),
         );
-        let rejections = std::mem::take(&mut state.rejections);
+        let rejected_events = std::mem::take(&mut state.rejected_events);
         self.page_deliveries.spawn(async move {
             let worker = PageWorker {
                 gateway: &gateway,
                 group_id: backlog_id.0,
                 event_target: &backlog_id.1,
             };
-            let outcome = if is_abandoned {
+            let outcome = if should_discard {
                 worker.discard_page(&backlog).await
             } else {
                 worker
-                    .deliver_page(&backlog, delivered_out_of_order, rejections)
+                    .deliver_page(&backlog, delivered_out_of_order, rejected_events)
                     .await
             };
             let outcome = outcome.unwrap_or_else(|error| {
@@ -269,7 +269,7 @@ impl DeliveryTask {
                 PageOutcome {
                     delivered_below: backlog.delivered_below,
                     delivered_out_of_order: BTreeSet::new(),
-                    rejections: RejectedEvents::default(),
+                    rejected_events: RejectedEvents::default(),
                     has_failed: true,
                     is_page_full: false,
                 }
@@ -282,13 +282,13 @@ impl DeliveryTask {
 /// Returns this gateway's rank for a backlog, by rendezvous hashing over the live gateways. Rank 0
 /// is the primary.
 fn rendezvous_rank(
-    live_gateways: &[LeaseId],
+    live_gateway_leases: &[LeaseId],
     own_lease_id: LeaseId,
     (group_id, event_target): &BacklogId,
 ) -> u32 {
     let rendezvous_hash =
         |lease: LeaseId| xxh3_64(format!("{} {} {event_target}", lease.0, group_id.0).as_bytes());
-    let higher_ranked_gateways = live_gateways.iter().filter(|lease| {
+    let higher_ranked_gateways = live_gateway_leases.iter().filter(|lease| {
         **lease != own_lease_id && rendezvous_hash(**lease) < rendezvous_hash(own_lease_id)
     });
     u32::try_from(higher_ranked_gateways.count()).unwrap_or(u32::MAX)
@@ -348,7 +348,7 @@ impl PageWorker<'_> {
         &self,
         backlog: &EventBacklog,
         mut delivered_out_of_order: BTreeSet<u64>,
-        mut rejections: RejectedEvents,
+        mut rejected_events: RejectedEvents,
     ) -> Result<PageOutcome, MetadataError> {
         let EventPage { events, .. } = read_event_page(
             self.gateway.metadata(),
@@ -371,7 +371,7 @@ impl PageWorker<'_> {
         let lane_outcomes = join_all(
             lanes
                 .into_iter()
-                .map(|lane| self.send_lane(lane, &rejections)),
+                .map(|lane| self.send_lane(lane, &rejected_events)),
         )
         .await;
         let any_accepted = lane_outcomes
@@ -383,14 +383,14 @@ impl PageWorker<'_> {
             .copied()
             .collect();
         let newly_dropped_numbers =
-            rejections.record_attempt(&rejected_event_numbers, any_accepted, Instant::now());
-        let mut errors = BTreeMap::new();
+            rejected_events.record_attempt(&rejected_event_numbers, any_accepted, Instant::now());
+        let mut errors_by_event_number = BTreeMap::new();
         for lane_outcome in lane_outcomes {
             delivered_out_of_order.extend(lane_outcome.accepted_event_numbers);
-            errors.extend(lane_outcome.errors);
+            errors_by_event_number.extend(lane_outcome.errors);
         }
         for event_number in newly_dropped_numbers {
-            if let Some(error) = errors.remove(&event_number) {
+            if let Some(error) = errors_by_event_number.remove(&event_number) {
                 tracing::warn!(
                     target = self.event_target,
                     %error,
@@ -400,7 +400,7 @@ impl PageWorker<'_> {
             }
             delivered_out_of_order.insert(event_number);
         }
-        let first_failure = errors.into_iter().next();
+        let first_failure = errors_by_event_number.into_iter().next();
         let page_end_number = events
             .last()
             .map_or(backlog.delivered_below, |last_event| last_event.number + 1);
@@ -415,17 +415,17 @@ impl PageWorker<'_> {
             self.trim_backlog(
                 delivered_below,
                 error_message,
-                rejections.dropped_below(delivered_below),
+                rejected_events.dropped_below(delivered_below),
             )
             .await?;
-            rejections.trim_below(delivered_below);
+            rejected_events.trim_below(delivered_below);
         }
         let is_page_full = events.len() == EVENTS_PER_PAGE as usize;
         let delivered_out_of_order = delivered_out_of_order.split_off(&delivered_below);
         Ok(PageOutcome {
             delivered_below,
             delivered_out_of_order,
-            rejections,
+            rejected_events,
             has_failed: first_failure.is_some(),
             is_page_full,
         })
@@ -434,8 +434,12 @@ impl PageWorker<'_> {
     /// Sends a lane's events in order, and stops at the first failure. The exception is an event
     /// that the target has kept rejecting for a long time (see [`RejectedEvents::is_overdue`]). The
     /// lane continues past such an event.
-    async fn send_lane(&self, events: Vec<&Event>, rejections: &RejectedEvents) -> LaneOutcome {
-        let (targets, counters): (&EventTargets, &Arc<GatewayCounters>) = (
+    async fn send_lane(
+        &self,
+        events: Vec<&Event>,
+        rejected_events: &RejectedEvents,
+    ) -> LaneOutcome {
+        let (event_targets, counters): (&EventTargets, &Arc<GatewayCounters>) = (
             &self.gateway.state.event_targets,
             &self.gateway.state.counters,
         );
@@ -443,8 +447,8 @@ impl PageWorker<'_> {
         for event in events {
             let bucket_and_key =
                 format!("{}/{}", event.notification.bucket_name, event.key.as_str());
-            let message = record::format_message(event, targets.region());
-            let Err(error) = targets
+            let message = record::format_message(event, event_targets.region());
+            let Err(error) = event_targets
                 .send(self.event_target, &bucket_and_key, message)
                 .await
             else {
@@ -458,7 +462,7 @@ impl PageWorker<'_> {
             if is_rejected {
                 outcome.rejected_event_numbers.push(event.number);
             }
-            if !is_rejected || !rejections.is_overdue(event.number, Instant::now()) {
+            if !is_rejected || !rejected_events.is_overdue(event.number, Instant::now()) {
                 break;
             }
         }
@@ -493,7 +497,7 @@ impl PageWorker<'_> {
         Ok(PageOutcome {
             delivered_below,
             delivered_out_of_order,
-            rejections: RejectedEvents::default(),
+            rejected_events: RejectedEvents::default(),
             has_failed: false,
             is_page_full,
         })
@@ -537,15 +541,15 @@ mod tests {
 
     #[test]
     fn each_backlog_has_one_primary_gateway() {
-        let live_gateways = [3, 9, 12].map(LeaseId);
-        let mut primaries = BTreeSet::new();
+        let live_gateway_leases = [3, 9, 12].map(LeaseId);
+        let mut primary_leases = BTreeSet::new();
         for group_number in 1..30 {
             let backlog_id = (MetaGroupId(group_number), "audit".to_owned());
-            let ranks =
-                live_gateways.map(|lease| rendezvous_rank(&live_gateways, lease, &backlog_id));
+            let ranks = live_gateway_leases
+                .map(|lease| rendezvous_rank(&live_gateway_leases, lease, &backlog_id));
             assert_eq!(BTreeSet::from(ranks), BTreeSet::from([0, 1, 2]));
-            primaries.extend(
-                live_gateways
+            primary_leases.extend(
+                live_gateway_leases
                     .iter()
                     .zip(ranks)
                     .filter(|(_, rank)| *rank == 0)
@@ -553,7 +557,7 @@ mod tests {
             );
         }
         assert_eq!(
-            primaries.len(),
+            primary_leases.len(),
             3,
             "every gateway is primary for some backlog"
         );

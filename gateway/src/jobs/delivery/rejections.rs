@@ -68,14 +68,14 @@ impl RejectedEvents {
         self.histories
             .values_mut()
             .for_each(|history| history.target_accepts_others |= any_accepted);
-        for number in rejected_numbers {
+        for event_number in rejected_numbers {
             let new_history = RejectionHistory {
                 rejection_count: 0,
                 first_rejected_at: now,
                 target_accepts_others: false,
             };
             self.histories
-                .entry(*number)
+                .entry(*event_number)
                 .or_insert(new_history)
                 .rejection_count += 1;
         }
@@ -88,8 +88,8 @@ impl RejectedEvents {
             .into_iter()
             .filter(target_accepted_other_events)
             .collect();
-        for number in &numbers_to_drop {
-            self.histories.remove(number);
+        for event_number in &numbers_to_drop {
+            self.histories.remove(event_number);
         }
         self.dropped_numbers.extend(&numbers_to_drop);
         numbers_to_drop
@@ -115,43 +115,55 @@ mod tests {
     fn persistently_rejected_event_is_dropped() {
         let start_time = Instant::now();
         let time_at = |seconds| start_time + Duration::from_secs(seconds);
-        let mut rejections = RejectedEvents::default();
+        let mut rejected_events = RejectedEvents::default();
         for seconds in [0, 1, 3, 7, 15, 31, 59] {
-            assert!(!rejections.is_overdue(7, time_at(seconds)), "{seconds}");
             assert!(
-                rejections
+                !rejected_events.is_overdue(7, time_at(seconds)),
+                "{seconds}"
+            );
+            assert!(
+                rejected_events
                     .record_attempt(&[7], true, time_at(seconds))
                     .is_empty()
             );
         }
-        assert!(rejections.is_overdue(7, time_at(60)) && !rejections.is_overdue(8, time_at(60)));
-        assert_eq!(rejections.record_attempt(&[7, 8], false, time_at(60)), [7]);
+        assert!(
+            rejected_events.is_overdue(7, time_at(60))
+                && !rejected_events.is_overdue(8, time_at(60))
+        );
         assert_eq!(
-            (rejections.dropped_below(7), rejections.dropped_below(8)),
+            rejected_events.record_attempt(&[7, 8], false, time_at(60)),
+            [7]
+        );
+        assert_eq!(
+            (
+                rejected_events.dropped_below(7),
+                rejected_events.dropped_below(8)
+            ),
             (vec![], vec![7])
         );
-        rejections.trim_below(8);
-        assert!(rejections.dropped_below(u64::MAX).is_empty());
+        rejected_events.trim_below(8);
+        assert!(rejected_events.dropped_below(u64::MAX).is_empty());
     }
 
     #[test]
     fn nothing_is_dropped_while_target_rejects_everything() {
         let start_time = Instant::now();
-        let mut rejections = RejectedEvents::default();
+        let mut rejected_events = RejectedEvents::default();
         for hour in 0..30 {
             assert!(
-                rejections
+                rejected_events
                     .record_attempt(&[7], false, start_time + Duration::from_secs(3600 * hour))
                     .is_empty()
             );
         }
         let now = start_time + Duration::from_secs(3600 * 30);
         assert!(
-            rejections.is_overdue(7, now),
+            rejected_events.is_overdue(7, now),
             "later events must be tried ahead of the rejected one"
         );
         assert_eq!(
-            rejections.record_attempt(&[7], true, now),
+            rejected_events.record_attempt(&[7], true, now),
             [7],
             "the event is dropped once a later one is accepted"
         );
@@ -160,11 +172,15 @@ mod tests {
     #[test]
     fn acceptance_before_first_rejection_is_ignored() {
         let start_time = Instant::now();
-        let mut rejections = RejectedEvents::default();
-        assert!(rejections.record_attempt(&[7], true, start_time).is_empty());
+        let mut rejected_events = RejectedEvents::default();
+        assert!(
+            rejected_events
+                .record_attempt(&[7], true, start_time)
+                .is_empty()
+        );
         for hour in 1..30 {
             assert!(
-                rejections
+                rejected_events
                     .record_attempt(
                         &[7, 8],
                         false,
@@ -178,13 +194,13 @@ mod tests {
     #[test]
     fn event_is_dropped_no_earlier_than_fifth_rejection() {
         let start_time = Instant::now();
-        let mut rejections = RejectedEvents::default();
+        let mut rejected_events = RejectedEvents::default();
         for minute in 0..4 {
             let now = start_time + Duration::from_secs(60 * minute);
-            assert!(rejections.record_attempt(&[7], true, now).is_empty());
+            assert!(rejected_events.record_attempt(&[7], true, now).is_empty());
         }
         assert_eq!(
-            rejections.record_attempt(&[7], true, start_time + Duration::from_secs(240)),
+            rejected_events.record_attempt(&[7], true, start_time + Duration::from_secs(240)),
             [7]
         );
     }

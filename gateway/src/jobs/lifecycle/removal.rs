@@ -174,7 +174,7 @@ impl LifecycleScanner {
         let Ok(key) = ObjectKey::new(expired_item.key()) else {
             return Ok(false);
         };
-        let make_command = |bucket: &AuthorizedBucket, _| {
+        let build_command = |bucket: &AuthorizedBucket, _| {
             expired_item.to_removal_command(
                 &bucket_with_rules.lifecycle_config,
                 bucket,
@@ -184,7 +184,7 @@ impl LifecycleScanner {
         };
         match self
             .gateway
-            .commit(bucket_with_rules, &key, make_command)
+            .commit(bucket_with_rules, &key, build_command)
             .await
         {
             Ok(IndexSuccess::VersionDeleted {

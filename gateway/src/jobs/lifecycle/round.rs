@@ -10,7 +10,7 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tenfour_metadata_client::api::index::{
-    LifecycleScanProgress, VersionListEntry, VersionPage, VersionsRequest,
+    LifecycleScanProgress, ListVersionsRequest, VersionListEntry, VersionPage,
 };
 use tenfour_metadata_client::api::{Envelope, IndexCommand, IndexQuery, IndexResponse, UploadView};
 use tenfour_ops::lifecycle::{ExpiryScan, Rule};
@@ -128,7 +128,7 @@ impl<'a> DailyScan<'a> {
     ) -> Result<(), ScanError> {
         let mut expiry_scan = ExpiryScan::default();
         loop {
-            let request = VersionsRequest {
+            let request = ListVersionsRequest {
                 bucket: bucket_with_rules.bucket.id,
                 prefix: prefix.to_owned(),
                 delimiter: None,
@@ -136,7 +136,9 @@ impl<'a> DailyScan<'a> {
                 limit: LIST_KEYS_MAX as u32,
                 with_tags: true,
             };
-            let (response, query_time) = self.timed_query(IndexQuery::Versions(request)).await?;
+            let (response, query_time) = self
+                .query_with_latency(IndexQuery::Versions(request))
+                .await?;
             let IndexResponse::Versions(VersionPage { entries, has_more }) = response else {
                 return Err(unexpected_response_error().into());
             };
@@ -190,7 +192,7 @@ impl<'a> DailyScan<'a> {
             let limit = LIST_KEYS_MAX as u32;
             let (bucket, prefix) = (bucket_with_rules.bucket.id, prefix.to_owned());
             let (response, query_time) = self
-                .timed_query(IndexQuery::Uploads {
+                .query_with_latency(IndexQuery::Uploads {
                     bucket,
                     prefix,
                     after: list_marker,
@@ -232,7 +234,10 @@ impl<'a> DailyScan<'a> {
     }
 
     /// Runs a query, and returns the response with its latency.
-    async fn timed_query(&self, query: IndexQuery) -> Result<(IndexResponse, Duration), ScanError> {
+    async fn query_with_latency(
+        &self,
+        query: IndexQuery,
+    ) -> Result<(IndexResponse, Duration), ScanError> {
         let started_at = Instant::now();
         let response = self
             .scanner

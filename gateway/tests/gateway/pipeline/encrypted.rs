@@ -68,9 +68,9 @@ struct EncryptedUpload {
 impl EncryptedUpload {
     async fn create(gateway: &Gateway, object_key: &str, data_key: &DataKey) -> Self {
         let object_key = ObjectKey::new(object_key).unwrap();
-        let upload_id = Mutex::new(None);
+        let upload_id_cell = Mutex::new(None);
         let make_create_command = |bucket: &AuthorizedBucket, command_id: CommandId| {
-            *upload_id.lock().unwrap() = Some(UploadId(command_id));
+            *upload_id_cell.lock().unwrap() = Some(UploadId(command_id));
             let (bucket, object_key, headers) = (bucket.id, object_key.clone(), Headers::default());
             IndexCommand::CreateUpload {
                 bucket,
@@ -84,11 +84,11 @@ impl EncryptedUpload {
             .commit(&AllowAll, &object_key, make_create_command)
             .await
             .unwrap();
-        let created_upload_id = upload_id.lock().unwrap().take().unwrap();
+        let upload_id = upload_id_cell.lock().unwrap().take().unwrap();
         Self {
             gateway: gateway.clone(),
             object_key,
-            upload_id: created_upload_id,
+            upload_id,
             data_key: data_key.clone(),
         }
     }

@@ -59,16 +59,16 @@ async fn reads_and_full_redundancy_writes_succeed_with_four_dead_nodes() {
     let started_at = Instant::now();
     for (key, body) in &keys_and_bodies {
         assert_reads_back(&gateway, key, body).await;
-        let (middle, size) = (body.len() as u64 / 2, body.len() as u64);
+        let (middle_offset, size) = (body.len() as u64 / 2, body.len() as u64);
         let range_data = read(
             &gateway,
             key,
-            ReadRange::From(middle, Some(size.min(middle + 70_000))),
+            ReadRange::From(middle_offset, Some(size.min(middle_offset + 70_000))),
         )
         .await
         .unwrap();
         assert!(
-            range_data == body[middle as usize..(size.min(middle + 70_000)) as usize],
+            range_data == body[middle_offset as usize..(size.min(middle_offset + 70_000)) as usize],
             "{key}"
         );
     }
@@ -111,12 +111,12 @@ async fn reads_and_full_redundancy_writes_succeed_with_four_dead_nodes() {
     for node_id in [0, 3, 5, 7, 13] {
         cluster.start_node(node_id).await;
     }
-    let wait_for_reconnect = async {
+    let reconnect_future = async {
         while gateway.responsive_node_count() < 14 {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(3), wait_for_reconnect)
+    tokio::time::timeout(Duration::from_secs(3), reconnect_future)
         .await
         .expect("the gateway did not reconnect to the restarted nodes");
     assert_eq!(
@@ -284,12 +284,12 @@ async fn write_is_hedged_instead_of_waiting_for_slow_node() {
     // Staging slots are a node's receive buffers for shards. Once the slow node responds again, the
     // gateway regains its staging slots on that node, and resumes sending shards to it.
     cluster.set_flush_delay(6, Duration::ZERO);
-    let wait_for_regained_slots = async {
+    let slots_regained_future = async {
         while gateway.free_staging_slot_count() < 14 * 16 {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(30), wait_for_regained_slots)
+    tokio::time::timeout(Duration::from_secs(30), slots_regained_future)
         .await
         .expect("the gateway did not regain the slow node's staging slots");
     put(
@@ -350,13 +350,13 @@ async fn gateway_gets_more_staging_slots_after_other_gateways_leave() {
     }
     // The gateway periodically opens a new connection to each node. It switches to the new
     // connection only if that connection offers more staging slots.
-    let wait_for_more_slots = async {
+    let more_slots_future = async {
         while gateway.free_staging_slot_count() < 14 * usize::from(STAGING_SLOTS_PER_PEER) / 2 {
             // Keep sending requests: none may fail while the gateway replaces its connections.
             round_trip(&gateway, "object", 1, 100_000).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(60), wait_for_more_slots)
+    tokio::time::timeout(Duration::from_secs(60), more_slots_future)
         .await
         .expect("the gateway did not get more staging slots after the other gateways left");
 }
@@ -428,7 +428,7 @@ async fn four_hung_nodes_do_not_block_requests() {
         cluster.set_flush_delay(disk_id, hang_duration);
     }
     let started_at = Instant::now();
-    let put_tasks: Vec<_> = (0..32_u64)
+    let round_trip_tasks: Vec<_> = (0..32_u64)
         .map(|object_number| {
             let gateway = gateway.clone();
             let size = if object_number % 8 == 0 {
@@ -447,8 +447,8 @@ async fn four_hung_nodes_do_not_block_requests() {
             })
         })
         .collect();
-    for put_task in put_tasks {
-        put_task.await.unwrap();
+    for round_trip_task in round_trip_tasks {
+        round_trip_task.await.unwrap();
     }
     assert!(
         started_at.elapsed() < hang_duration,
@@ -866,7 +866,7 @@ async fn put_cancelled_during_a_rejected_commit_leaves_its_stripe_as_garbage() {
     cluster
         .run_cluster_command(ClusterCommand::CreateBucket {
             name: bucket_name,
-            owner: "root".to_owned(),
+            owner_access_key: "root".to_owned(),
             created_ms: 1,
         })
         .await;
@@ -891,12 +891,12 @@ async fn put_cancelled_during_a_rejected_commit_leaves_its_stripe_as_garbage() {
             .response;
         response == IndexResponse::StripeStates(vec![StripeState::Garbage])
     };
-    let wait_for_garbage = async {
+    let garbage_future = async {
         while !is_garbage().await {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(120), wait_for_garbage)
+    tokio::time::timeout(Duration::from_secs(120), garbage_future)
         .await
         .expect("the cancelled PUT's stripe was not marked as garbage");
 }
@@ -919,7 +919,7 @@ impl Codec for FaultyCodec {
         &self,
         data_shards: &[&[u8]; 10],
         parity_shards: &mut [&mut [u8]; 4],
-        sums: Option<&mut [BlockSums; 14]>,
+        block_checksums: Option<&mut [BlockSums; 14]>,
     ) -> Result<(), CodecError> {
         best_codec().encode(data_shards, parity_shards, None)?;
         parity_shards[self.bad_parity_index][7] ^= 1;
@@ -927,10 +927,11 @@ impl Codec for FaultyCodec {
             .iter()
             .copied()
             .chain(parity_shards.iter().map(|shard| &**shard));
-        sums.into_iter()
+        block_checksums
+            .into_iter()
             .flatten()
             .zip(shards)
-            .for_each(|(sums, shard)| *sums = block_sums(shard));
+            .for_each(|(shard_checksums, shard)| *shard_checksums = block_sums(shard));
         Ok(())
     }
 

@@ -105,10 +105,10 @@ async fn etag_is_md5_under_concurrency() {
                         md5: md5(&body),
                         parts: None,
                     };
-                    let put_output = put(&gateway, &format!("object-{seed}"), body)
+                    let put_result = put(&gateway, &format!("object-{seed}"), body)
                         .await
                         .unwrap();
-                    assert_eq!(put_output.summary.etag, expected_etag);
+                    assert_eq!(put_result.summary.etag, expected_etag);
                 })
             });
     for put_task in put_tasks.collect::<Vec<_>>() {
@@ -473,13 +473,13 @@ async fn parts_become_one_object_and_can_be_read_individually() {
             upload_id: upload,
             part_number,
         };
-        let put_output = gateway
+        let put_result = gateway
             .put(&AllowAll, destination, &mut TestBody::new(body.clone()))
             .await
             .unwrap();
         parts.push(PartRef {
             number: part_number,
-            version: put_output.command_id,
+            version: put_result.command_id,
             bytes: body.len() as u64,
         });
     }
@@ -732,14 +732,14 @@ async fn nothing_leaks_over_many_operations() {
         )
         .await;
     }
-    let wait_for_release = async {
+    let release_future = async {
         while gateway.free_bytes() != initial_free_bytes
             || gateway.free_staging_slot_count() != initial_free_slots
         {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    let wait_result = tokio::time::timeout(Duration::from_secs(3), wait_for_release).await;
+    let wait_result = tokio::time::timeout(Duration::from_secs(3), release_future).await;
     assert!(
         wait_result.is_ok(),
         "the gateway leaked resources: {} of {initial_free_bytes} pool bytes and {} of {initial_free_slots} staging slots are free",

@@ -209,12 +209,12 @@ async fn repacking_frees_mostly_deleted_stripes_even_with_encrypted_objects() {
             .map(|row| row.live_bytes as usize)
             .sum()
     };
-    let wait_for_release = async {
+    let release_future = async {
         while total_live_bytes().await != kept_objects.len() * SMALL_OBJECT_BYTES {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    timeout(Duration::from_secs(60), wait_for_release)
+    timeout(Duration::from_secs(60), release_future)
         .await
         .expect("the stripes still count the deleted objects as live bytes");
 

@@ -92,10 +92,10 @@ async fn small_clusters_serve_reads_and_writes_after_tolerated_node_losses() {
             .zip(object_sizes)
             .map(|(seed, size)| (format!("object-{seed}"), pseudo_random_bytes(seed, size)))
             .collect();
-        let puts = objects
+        let put_futures = objects
             .iter()
             .map(|(key, body)| put(&gateway, key, body.clone()));
-        assert!(join_all(puts).await.iter().all(Result::is_ok));
+        assert!(join_all(put_futures).await.iter().all(Result::is_ok));
         let stripe_rows = cluster.stripe_rows().await;
         assert_eq!(
             stripe_rows.iter().map(StripeRow::shape).max(),
@@ -163,7 +163,7 @@ async fn slow_reader_and_handle_keep_working_after_object_is_restriped() {
     }
     // The old stripes are freed although the read is still in progress. With only two nodes left,
     // the read can finish only by using the new stripes.
-    let wait_for_release = async {
+    let release_future = async {
         while cluster
             .stripe_rows()
             .await
@@ -173,7 +173,7 @@ async fn slow_reader_and_handle_keep_working_after_object_is_restriped() {
             sleep(read_renewal_interval).await;
         }
     };
-    timeout(Duration::from_secs(60), wait_for_release)
+    timeout(Duration::from_secs(60), release_future)
         .await
         .expect("the 10+4 stripes were not freed within 60 s of restriping");
     cluster.stop_node(0).await;

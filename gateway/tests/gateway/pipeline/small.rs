@@ -347,8 +347,8 @@ async fn stalled_small_object_uploads_do_not_block_other_puts() {
     // the test.
     let put_timeout = Duration::from_secs(10);
     for size in [4096, 65_536, 262_144] {
-        let small_put = put(&gateway, "quick", pseudo_random_bytes(2, size));
-        timeout(put_timeout, small_put)
+        let put_future = put(&gateway, "quick", pseudo_random_bytes(2, size));
+        timeout(put_timeout, put_future)
             .await
             .unwrap_or_else(|_| panic!("a PUT of {size} bytes was blocked"))
             .unwrap();

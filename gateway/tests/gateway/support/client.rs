@@ -236,10 +236,10 @@ fn timestamp_and_scope(time: OffsetDateTime) -> (String, String) {
 }
 
 fn sigv4_signature(secret_key: &str, credential_scope: &str, string_to_sign: &str) -> String {
-    let secret = format!("AWS4{secret_key}").into_bytes();
+    let prefixed_secret = format!("AWS4{secret_key}").into_bytes();
     let signing_key = credential_scope
         .split('/')
-        .fold(secret, |signing_key, scope_part| {
+        .fold(prefixed_secret, |signing_key, scope_part| {
             hmac_sha256(&signing_key, scope_part.as_bytes())
         });
     hex::encode(hmac_sha256(&signing_key, string_to_sign.as_bytes()))

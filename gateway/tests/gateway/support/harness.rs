@@ -164,7 +164,7 @@ impl Cluster {
             ))
             .await
             {
-                Ok(metadata) if !metadata.index_groups().is_empty() => break metadata,
+                Ok(client) if !client.index_groups().is_empty() => break client,
                 _ => tokio::time::sleep(Duration::from_millis(20)).await,
             }
         };
@@ -205,7 +205,7 @@ impl Cluster {
         cluster
             .run_cluster_command(ClusterCommand::CreateBucket {
                 name: bucket_name,
-                owner: "root".to_owned(),
+                owner_access_key: "root".to_owned(),
                 created_ms: 1,
             })
             .await;

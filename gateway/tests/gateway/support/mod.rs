@@ -26,7 +26,7 @@ pub struct ModelServer {
     pub model: Model,
     pub address: SocketAddr,
     pub token_service: Arc<TokenService>,
-    pub connection_shortage: ShortageSignal,
+    pub connection_shortage_signal: ShortageSignal,
     stop_tx: oneshot::Sender<()>,
     server_task: JoinHandle<()>,
 }
@@ -55,7 +55,7 @@ impl ModelServer {
         let server = Server::bind(Arc::new(model.clone()), config, admin_config)
             .await
             .unwrap();
-        let (address, token_service, connection_shortage) = (
+        let (address, token_service, connection_shortage_signal) = (
             server.local_addr(),
             server.rdma_token_service(),
             server.connection_shortage(),
@@ -68,7 +68,7 @@ impl ModelServer {
             model,
             address,
             token_service,
-            connection_shortage,
+            connection_shortage_signal,
             stop_tx,
             server_task,
         }

@@ -12,7 +12,7 @@ use tenfour_encryption::DataKey;
 use tenfour_kms::KeyManager;
 use tenfour_metadata_client::api::cluster::{BucketChange, ClusterSuccess};
 use tenfour_metadata_client::api::index::{
-    AttributeChange, IndexSuccess, VersionEntry, VersionListEntry, VersionPage, VersionsRequest,
+    AttributeChange, IndexSuccess, ListVersionsRequest, VersionEntry, VersionListEntry, VersionPage,
 };
 use tenfour_metadata_client::api::{
     Bucket, BucketState, ClusterCommand, ClusterRejection, Config, IndexCommand, IndexQuery,
@@ -118,7 +118,9 @@ impl ModelState {
                 return Err(OpError::NoSuchKey);
             }
             (Precondition::Match(etags), Some(manifest)) => etags.contains(&manifest.etag),
-            (Precondition::Version(version), Some(manifest)) => manifest.version == *version,
+            (Precondition::Version(expected_version), Some(manifest)) => {
+                manifest.version == *expected_version
+            }
             (Precondition::Version(_), None) | (Precondition::Absent, Some(_)) => false,
         };
         if is_satisfied {
@@ -161,7 +163,7 @@ impl ModelState {
         self.uploads.remove(&upload_key);
         self.completed_upload_etags
             .insert(upload_key.2, manifest.etag);
-        let completion = IndexSuccess::Completed {
+        let completed_result = IndexSuccess::Completed {
             version_command_id: manifest.version,
             etag: manifest.etag,
         };
@@ -173,7 +175,7 @@ impl ModelState {
             part_sizes: Some(part_sizes),
         };
         self.objects.insert((upload_key.0, upload_key.1), object);
-        Ok(completion)
+        Ok(completed_result)
     }
 }
 
@@ -219,12 +221,16 @@ impl Model {
         bucket: Bucket,
         destination: WriteDestination,
         bytes: Vec<u8>,
-        summary: tenfour_ops::transfer::BodySummary,
+        body_summary: tenfour_ops::transfer::BodySummary,
     ) -> Result<PutResult, WriteError> {
         let mut state = self.state.lock();
         let command_id = state.next_command_id();
         let modified_ms = tenfour_ops::now_ms();
-        let (etag, checksums, size) = (summary.etag, summary.checksums.clone(), bytes.len() as u64);
+        let (etag, checksums, size) = (
+            body_summary.etag,
+            body_summary.checksums.clone(),
+            bytes.len() as u64,
+        );
         match destination {
             WriteDestination::Object {
                 key,
@@ -282,7 +288,7 @@ impl Model {
         Ok(PutResult {
             command_id,
             version_id: None,
-            summary,
+            summary: body_summary,
             modified_ms,
             transports: TransportSet::default(),
         })
@@ -316,10 +322,10 @@ impl Model {
                 ..
             } => {
                 state.check_precondition(bucket, key.as_str(), &conditions.precondition)?;
-                let object_map_key = (bucket, key.to_string());
+                let bucket_and_key = (bucket, key.to_string());
                 let existing_manifest = state
                     .objects
-                    .get(&object_map_key)
+                    .get(&bucket_and_key)
                     .map(|object| &object.manifest);
                 let condition_holds =
                     |expected_value: Option<u64>, read_field: fn(&Manifest) -> u64| {
@@ -336,7 +342,7 @@ impl Model {
                     return Err(OpError::PreconditionFailed);
                 }
                 if !matches!(version_ref, Some(VersionRef::Id(_))) {
-                    state.objects.remove(&object_map_key);
+                    state.objects.remove(&bucket_and_key);
                 }
                 Ok(IndexSuccess::VersionDeleted {
                     version_id: None,
@@ -572,14 +578,14 @@ impl Backend for Model {
         }
         let md5: [u8; 16] = Md5::digest(&bytes).into();
         let etag = ETag { md5, parts: None };
-        let summary = source
+        let body_summary = source
             .finish(ComputedDigests {
                 etag,
                 md5: Some(md5),
                 crc64: Some(tenfour_erasure::crc64(&bytes)),
             })
             .await?;
-        let put_result = self.store_object_or_part(bucket, destination, bytes, summary)?;
+        let put_result = self.store_object_or_part(bucket, destination, bytes, body_summary)?;
         self.put_count.fetch_add(1, Ordering::Relaxed);
         self.hang_if_requested().await;
         Ok(put_result)
@@ -600,8 +606,10 @@ impl Backend for Model {
             .get(&(bucket.id, key.to_string()))
             .cloned();
         let object = object.ok_or(ReadError::NoSuchKey)?;
-        let range = resolve_range(requested_range, &object)?;
-        let unread_data = object.bytes.slice(range.0 as usize..range.1 as usize);
+        let byte_range = resolve_range(requested_range, &object)?;
+        let unread_data = object
+            .bytes
+            .slice(byte_range.0 as usize..byte_range.1 as usize);
         let body = ModelBody {
             unread_data,
             fails_at_last_chunk: key.as_str().ends_with(READ_FAILS_SUFFIX),
@@ -617,7 +625,7 @@ impl Backend for Model {
             attributes,
             version_id: None,
             part_count,
-            range,
+            range: byte_range,
             transports,
             body,
         }
@@ -766,10 +774,10 @@ impl Backend for Model {
 
     async fn list_versions(
         &self,
-        request: VersionsRequest,
+        request: ListVersionsRequest,
     ) -> Result<(ConfigVersion, VersionPage), OpError> {
         // The model has no versioning, so list each object as the only version of its key.
-        let VersionsRequest {
+        let ListVersionsRequest {
             bucket,
             prefix,
             delimiter,
@@ -832,7 +840,7 @@ impl Backend for Model {
         command: ClusterCommand,
     ) -> Result<ClusterSuccess, OpError> {
         let mut state = self.state.lock();
-        let settings = match &command {
+        let bucket_settings = match &command {
             ClusterCommand::CreateBucketWithSettings { settings, .. } => {
                 Some(Arc::new(settings.clone()))
             }
@@ -841,17 +849,17 @@ impl Backend for Model {
         match command {
             ClusterCommand::CreateBucket {
                 name,
-                owner,
+                owner_access_key,
                 created_ms,
             }
             | ClusterCommand::CreateBucketWithSettings {
                 name,
-                owner,
+                owner_access_key,
                 created_ms,
                 ..
             } => {
                 if let Some(bucket) = state.config.buckets.get(&name) {
-                    let is_owner = bucket.owner == owner;
+                    let is_owner = bucket.owner == owner_access_key;
                     Err(if is_owner {
                         ClusterRejection::BucketOwnedByYou
                     } else {
@@ -862,14 +870,14 @@ impl Backend for Model {
                 let bucket = Bucket {
                     id: bucket_id,
                     name: name.clone(),
-                    owner,
+                    owner: owner_access_key,
                     created_ms,
                     state: BucketState::Open,
                 };
                 state.update_config(|config| {
                     config.buckets.insert(name, bucket.clone());
-                    if let Some(settings) = settings {
-                        config.settings.insert(bucket_id, settings);
+                    if let Some(bucket_settings) = bucket_settings {
+                        config.settings.insert(bucket_id, bucket_settings);
                     }
                 });
                 Ok(ClusterSuccess::Bucket(bucket))
@@ -907,7 +915,7 @@ impl Backend for Model {
         }
     }
 
-    fn index_groups(&self) -> Vec<MetaGroupId> {
+    fn index_group_ids(&self) -> Vec<MetaGroupId> {
         vec![MetaGroupId(1)]
     }
 }

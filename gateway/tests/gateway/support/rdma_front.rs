@@ -229,12 +229,12 @@ pub fn derive_login_secrets(
     date: &str,
 ) -> LoginSecrets {
     let signing_key = SigningKey::derive_for_s3(credentials.1, date, "us-east-1");
-    let transport_id = transport_code(&connection.provider().to_string());
+    let provider_code = transport_code(&connection.provider().to_string());
     LoginSecrets::new(
         signing_key,
         greetings.0,
         greetings.1,
-        transport_id,
+        provider_code,
         (credentials.0, date, "us-east-1"),
     )
 }
@@ -288,7 +288,7 @@ impl RawClient {
         .await
         {
             Some(LoginResponse::Accepted(proof)) => assert!(secrets.verify_gateway_proof(proof)),
-            Some(LoginResponse::Rejected(error)) => return Err(error),
+            Some(LoginResponse::Rejected(refusal)) => return Err(refusal),
             None => panic!("the gateway disconnected during login"),
         }
         let session_keys = secrets.session_keys();

@@ -175,10 +175,10 @@ async fn malformed_token_is_400_for_put_upload_part_and_get() {
 async fn token_header_must_be_signed_and_sent_once() {
     let server = start_server().await;
     for token in unservable_tokens() {
-        let unsigned_request = TestRequest::new("PUT", "/photos/k", ALICE)
+        let unsigned_token_request = TestRequest::new("PUT", "/photos/k", ALICE)
             .header("content-length", "0")
             .unsigned_header(TOKEN_HEADER, &token);
-        let response = unsigned_request.send(server.address).await;
+        let response = unsigned_token_request.send(server.address).await;
         assert_eq!(
             status_error_and_reply(&response),
             (403, "AccessDenied".into(), None)
@@ -463,12 +463,12 @@ async fn control_requests_are_authenticated_and_validated() {
                 "InvalidAccessKeyId",
                 "{path}"
             );
-            let unsigned_response = TestRequest::new(method, path, ALICE)
+            let unsigned_header_response = TestRequest::new(method, path, ALICE)
                 .unsigned_header("x-amz-rdma-psn", "1")
                 .send(server.address)
                 .await;
             assert_eq!(
-                status_error_and_reply(&unsigned_response).1,
+                status_error_and_reply(&unsigned_header_response).1,
                 "AccessDenied",
                 "{path}"
             );

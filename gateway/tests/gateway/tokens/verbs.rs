@@ -320,9 +320,9 @@ async fn ranges_checksums_preconditions_and_multipart_work_over_rdma() {
         let connection = client.connect().await.unwrap();
         let bytes = pseudo_random_bytes(9, 3_000_000);
         let body = copy_to_registered_buffer(&client, &bytes).await;
-        let encode_crc = |value: u32| {
+        let encode_crc = |crc: u32| {
             use base64::Engine as _;
-            base64::engine::general_purpose::STANDARD.encode(value.to_be_bytes())
+            base64::engine::general_purpose::STANDARD.encode(crc.to_be_bytes())
         };
         let valid_crc = crc_fast::checksum(crc_fast::CrcAlgorithm::Crc32Iscsi, &bytes) as u32;
         let invalid_checksums = [
@@ -852,21 +852,21 @@ impl PreparedTransfer {
         let response = send_ok(request, server).await;
         let header_text = |name: &str| response.headers[name].to_str().unwrap().to_owned();
         let hex_header = |name: &str| u64::from_str_radix(&header_text(name), 16).unwrap();
-        let gateway_queue_pair: QueuePairToken = header_text("x-amz-rdma-reply")
+        let gateway_queue_pair_token: QueuePairToken = header_text("x-amz-rdma-reply")
             .strip_prefix("200:")
             .unwrap()
             .parse()
             .unwrap();
         assert_eq!(
-            u64::from(gateway_queue_pair.number),
+            u64::from(gateway_queue_pair_token.number),
             hex_header("x-amz-rdma-qpn")
         );
         let peer_address = QueuePairAddress {
-            number: gateway_queue_pair.number,
-            gid: gateway_queue_pair.gid,
+            number: gateway_queue_pair_token.number,
+            gid: gateway_queue_pair_token.gid,
             psn: hex_header("x-amz-rdma-psn") as u32,
-            port: gateway_queue_pair.port,
-            lid: gateway_queue_pair.lid,
+            port: gateway_queue_pair_token.port,
+            lid: gateway_queue_pair_token.lid,
         };
         queue_pair.connect(peer_address).await.unwrap();
         let gateway_buffer = RemoteAddress {

@@ -293,7 +293,7 @@ fn runs_against_mock_driver() {
     else {
         return;
     };
-    for (test_name, (env_name, env_value)) in [
+    for (test_name, (mock_env_name, mock_env_value)) in [
         (
             "copies_both_ways_and_hashes_on_device",
             ("TENFOUR_TEST_HANGS", "never"),
@@ -319,7 +319,7 @@ fn runs_against_mock_driver() {
         command
             .args(["--ignored", test_name])
             .env("LD_LIBRARY_PATH", mock_driver_dir.path())
-            .env(env_name, env_value);
+            .env(mock_env_name, mock_env_value);
         let process_output = command.output().unwrap();
         let stdout = String::from_utf8_lossy(&process_output.stdout);
         let has_passed = process_output.status.success() && stdout.contains("1 passed; 0 failed");

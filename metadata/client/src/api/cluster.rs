@@ -93,7 +93,7 @@ pub enum ClusterCommand {
     },
     CreateBucket {
         name: BucketName,
-        owner: String,
+        owner_access_key: String,
         /// Milliseconds since the Unix epoch.
         created_ms: u64,
     },
@@ -133,7 +133,10 @@ pub enum ClusterCommand {
     EndLease { lease: LeaseId },
     /// Records that a metadata group has committed all fences up to `number`. Sent internally by
     /// the leader of group 0, which delivers the fences.
-    FenceDone { group: MetaGroupId, number: u64 },
+    FenceDone {
+        group: MetaGroupId,
+        fence_number: u64,
+    },
     /// Allocates the id for a disk that replaces a lost disk on the same node. The reply is
     /// [`ClusterSuccess::Disk`]. Repeating the command returns the same id until the new disk is
     /// registered.
@@ -157,14 +160,14 @@ pub enum ClusterCommand {
         epoch: Epoch,
         slots: Vec<(PlacementGroupId, ShardIndex)>,
     },
-    /// Sets the [`StateMark`], if the current mark's id is `expected_mark`. Nodes use the mark to
+    /// Sets the [`StateMark`], if the current mark's id is `expected_mark_id`. Nodes use the mark to
     /// detect that the metadata was replaced. The reply is [`ClusterSuccess::StateMark`], with the
     /// mark that is in effect afterwards.
     ///
     /// After a restore from an older backup, the mark must be replaced before nodes connect.
     SetStateMark {
         /// Id of the expected current mark; `None` if no mark is expected to exist yet.
-        expected_mark: Option<u128>,
+        expected_mark_id: Option<u128>,
         state_mark: StateMark,
     },
     /// Raises the cluster feature level, which enables that level's messages and formats. A level
@@ -215,7 +218,7 @@ pub enum ClusterCommand {
     /// Like `CreateBucket`, with initial settings.
     CreateBucketWithSettings {
         name: BucketName,
-        owner: String,
+        owner_access_key: String,
         /// Milliseconds since the Unix epoch.
         created_ms: u64,
         settings: BucketSettings,
@@ -238,7 +241,7 @@ pub enum ClusterCommand {
     /// caller must ensure that the other groups' shares have been lowered by the same amount.
     DistributeQuota {
         bucket: BucketId,
-        quota: Quota,
+        expected_quota: Quota,
         /// Revision of the current shares, as the metadata groups reported it. The caller computed
         /// the new shares from that revision.
         expected_revision: u64,

@@ -42,28 +42,29 @@ impl fmt::Debug for Delta {
 impl Delta {
     /// Computes the delta from `old_bytes` to `new_bytes`.
     pub fn between(old_bytes: &[u8], new_bytes: &[u8]) -> Self {
-        let windows = old_bytes.chunks_exact(WINDOW_BYTES).enumerate();
-        let window_offsets: HashMap<&[u8], usize> = windows
+        let old_windows = old_bytes.chunks_exact(WINDOW_BYTES).enumerate();
+        let offset_by_old_window: HashMap<&[u8], usize> = old_windows
             .map(|(window_index, window)| (window, window_index * WINDOW_BYTES))
             .collect();
         let (mut ops, mut pending_literal) = (Vec::new(), Vec::new());
         // `expected_offset` is where the next match starts in `old_bytes` if no bytes were inserted
         // or removed. That offset is tried first.
-        let (mut remaining_new, mut expected_offset) = (new_bytes, 0);
-        while let Some((first_byte, tail)) = remaining_new.split_first() {
+        let (mut remaining_new_bytes, mut expected_offset) = (new_bytes, 0);
+        while let Some((first_byte, tail)) = remaining_new_bytes.split_first() {
             let match_offset: Option<usize> =
-                if common_prefix_len(old_bytes, expected_offset, remaining_new)
-                    >= WINDOW_BYTES.min(remaining_new.len())
+                if common_prefix_len(old_bytes, expected_offset, remaining_new_bytes)
+                    >= WINDOW_BYTES.min(remaining_new_bytes.len())
                 {
                     Some(expected_offset)
                 } else {
-                    remaining_new
+                    remaining_new_bytes
                         .get(..WINDOW_BYTES)
-                        .and_then(|window| window_offsets.get(window).copied())
+                        .and_then(|window| offset_by_old_window.get(window).copied())
                 };
             match match_offset {
                 Some(offset) => {
-                    let match_len: usize = common_prefix_len(old_bytes, offset, remaining_new);
+                    let match_len: usize =
+                        common_prefix_len(old_bytes, offset, remaining_new_bytes);
                     if !pending_literal.is_empty() {
                         ops.push(DeltaOp::Insert(std::mem::take(&mut pending_literal)));
                     }
@@ -71,14 +72,14 @@ impl Delta {
                         offset: offset as u32,
                         len: match_len as u32,
                     });
-                    (remaining_new, expected_offset) = (
-                        remaining_new.get(match_len..).unwrap_or_default(),
+                    (remaining_new_bytes, expected_offset) = (
+                        remaining_new_bytes.get(match_len..).unwrap_or_default(),
                         offset + match_len,
                     );
                 }
                 None => {
                     pending_literal.push(*first_byte);
-                    (remaining_new, expected_offset) = (tail, expected_offset + 1);
+                    (remaining_new_bytes, expected_offset) = (tail, expected_offset + 1);
                 }
             }
         }
@@ -137,23 +138,23 @@ mod tests {
 
     #[test]
     fn small_change_gives_small_delta() {
-        let old: Vec<u8> = (0..20_000_u32)
+        let old_bytes: Vec<u8> = (0..20_000_u32)
             .flat_map(|number| (number * number).to_le_bytes())
             .collect();
-        let mut new = old.clone();
-        new[0] += 1;
-        new[40_000] += 1;
-        new.splice(50_000..50_007, [9; 30]);
-        new.truncate(79_000);
-        let delta = Delta::between(&old, &new);
+        let mut new_bytes = old_bytes.clone();
+        new_bytes[0] += 1;
+        new_bytes[40_000] += 1;
+        new_bytes.splice(50_000..50_007, [9; 30]);
+        new_bytes.truncate(79_000);
+        let delta = Delta::between(&old_bytes, &new_bytes);
         assert!(
             encoded_len(&delta) < 200,
             "{delta:?}: {}",
             encoded_len(&delta)
         );
-        assert_eq!(delta.apply(&old), Some(new.clone()));
+        assert_eq!(delta.apply(&old_bytes), Some(new_bytes.clone()));
         assert_eq!(
-            delta.apply(&new),
+            delta.apply(&new_bytes),
             None,
             "a delta must not apply to a different base"
         );
@@ -166,7 +167,7 @@ mod tests {
             ops: vec![copy_op; 1000],
             new_bytes_digest: delta.new_bytes_digest,
         };
-        assert_eq!(oversized_delta.apply(&old), None);
+        assert_eq!(oversized_delta.apply(&old_bytes), None);
     }
 
     proptest! {

@@ -41,7 +41,7 @@ pub use restripe::{RestripedCopy, ShapeCounts};
 pub use usage::{BucketUsage, QuotaShare, USAGE_BUCKETS_MAX, Usage};
 pub use versions::{
     AttributeChange, DeleteConditions, Event, EventBacklog, EventKind, EventNotification,
-    EventPage, NewVersion, VersionEntry, VersionListEntry, VersionPage, VersionsRequest,
+    EventPage, ListVersionsRequest, NewVersion, VersionEntry, VersionListEntry, VersionPage,
 };
 
 use serde::{Deserialize, Serialize};
@@ -114,7 +114,7 @@ pub enum IndexCommand {
     /// internally by the leader of group 0.
     Fence {
         /// The fence's sequence number in group 0.
-        number: u64,
+        fence_number: u64,
         fence: Fence,
     },
     /// Advances a lease's [`Watermark`], which says which of the gateway's commands, stripe writes
@@ -635,7 +635,7 @@ pub enum IndexQuery {
         range: (u64, u64),
     },
     /// Like `List`, but lists all versions.
-    Versions(VersionsRequest),
+    Versions(ListVersionsRequest),
     /// The cluster time, as known to this group.
     Time,
     /// The oldest pending events for one notification target, and the backlogs of all notification
@@ -703,7 +703,7 @@ pub enum IndexQuery {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum StripeSelector {
     /// Rows of a placement group.
-    Group(PlacementGroupId),
+    PlacementGroup(PlacementGroupId),
     /// Rows of this placement group that have an override for this shard index.
     OverridesOfSlot(PlacementGroupId, ShardIndex),
     /// Rows with an override that points to this disk.

@@ -92,7 +92,7 @@ impl<'a> SmallestChains<'a> {
         for backup in &backups {
             let backup_bytes = backup.catalogue.total_bytes();
             let mut best_link = backup.is_full().then_some((backup_bytes, None));
-            for (base_position, (base_link, base)) in links
+            for (base_position, (base_link, base_backup)) in links
                 .iter()
                 .zip(&backups)
                 .enumerate()
@@ -102,7 +102,7 @@ impl<'a> SmallestChains<'a> {
                     && best_link.is_none_or(|(best_bytes, _)| {
                         base_bytes.saturating_add(backup_bytes) < best_bytes
                     })
-                    && can_apply_on(backup, base)
+                    && can_apply_on(backup, base_backup)
                 {
                     best_link =
                         Some((base_bytes.saturating_add(backup_bytes), Some(base_position)));
@@ -127,7 +127,7 @@ impl<'a> SmallestChains<'a> {
             let Some((_, previous_position)) =
                 self.links.get(position_in_backups).copied().flatten()
             else {
-                return Err(self.missing_ancestor(newest_backup));
+                return Err(self.missing_ancestor_number(newest_backup));
             };
             let Some(previous_position) = previous_position else {
                 break;
@@ -143,7 +143,7 @@ impl<'a> SmallestChains<'a> {
     }
 
     /// Returns the number of the nearest missing ancestor of `backup`.
-    fn missing_ancestor(&self, backup: &Backup) -> u64 {
+    fn missing_ancestor_number(&self, backup: &Backup) -> u64 {
         let mut oldest_ancestor = backup;
         while let Some(parent) = self
             .position_of(oldest_ancestor.parent_number)
@@ -165,12 +165,12 @@ impl<'a> SmallestChains<'a> {
     }
 }
 
-/// Whether an incremental backup can be restored on top of `base`.
-fn can_apply_on(incremental: &Backup, base: &Backup) -> bool {
+/// Whether an incremental backup can be restored on top of `base_backup`.
+fn can_apply_on(incremental_backup: &Backup, base_backup: &Backup) -> bool {
     let is_compatible =
-        |snapshot: &super::GroupSnapshot| match incremental.base_log_index(snapshot.group) {
+        |snapshot: &super::GroupSnapshot| match incremental_backup.base_log_index(snapshot.group) {
             Some(base_log_index) => {
-                let base_snapshot = base
+                let base_snapshot = base_backup
                     .catalogue
                     .snapshots
                     .iter()
@@ -182,9 +182,13 @@ fn can_apply_on(incremental: &Backup, base: &Backup) -> bool {
             // The backup contains the whole group.
             None => true,
         };
-    incremental.series_id == base.series_id
-        && incremental.series_id != 0
-        && incremental.catalogue.snapshots.iter().all(is_compatible)
+    incremental_backup.series_id == base_backup.series_id
+        && incremental_backup.series_id != 0
+        && incremental_backup
+            .catalogue
+            .snapshots
+            .iter()
+            .all(is_compatible)
 }
 
 #[cfg(test)]
@@ -196,8 +200,8 @@ mod tests {
     /// Builds a backup in which metadata groups 1 and 2 are at `log_indexes`. For an incremental
     /// backup, `base` holds the number and log indexes of its parent.
     fn build_backup(number: u64, log_indexes: [u64; 2], base: Option<(u64, [u64; 2])>) -> Backup {
-        let to_snapshot = |(group, applied_index)| GroupSnapshot {
-            group: MetaGroupId(group),
+        let to_snapshot = |(group_id, applied_index)| GroupSnapshot {
+            group: MetaGroupId(group_id),
             applied_index,
             first_chunk_number: 1,
             chunk_count: 1,
@@ -292,13 +296,13 @@ mod tests {
 
     #[test]
     fn incremental_applies_on_full_backup_regardless_of_group_0_log_index() {
-        let incremental = build_backup(2, [20, 15], Some((1, [10, 10])));
+        let incremental_backup = build_backup(2, [20, 15], Some((1, [10, 10])));
         for group_0_log_index in [6, 7, 8] {
             let mut full_backup = build_backup(3, [20, 15], None);
             full_backup.catalogue.snapshots[0].applied_index = group_0_log_index;
             // Backup 1, the incremental backup's parent, is missing.
             assert_eq!(
-                chain_numbers(&[incremental.clone(), full_backup], 2),
+                chain_numbers(&[incremental_backup.clone(), full_backup], 2),
                 Ok(vec![3, 2]),
                 "group 0 was at {group_0_log_index}"
             );
@@ -314,10 +318,10 @@ mod tests {
                 && decoded_backup.catalogue == catalogue
                 && decoded_backup.series_id == 0
         );
-        let incremental = build_backup(5, [7, 8], Some((4, [5, 6])));
-        assert!(Backup::from_bytes(&incremental.to_bytes()).unwrap() == incremental);
+        let incremental_backup = build_backup(5, [7, 8], Some((4, [5, 6])));
+        assert!(Backup::from_bytes(&incremental_backup.to_bytes()).unwrap() == incremental_backup);
         assert!(
-            Catalogue::from_bytes(&incremental.to_bytes()).is_err(),
+            Catalogue::from_bytes(&incremental_backup.to_bytes()).is_err(),
             "earlier releases must not accept the new format"
         );
     }

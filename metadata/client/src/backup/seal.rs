@@ -46,7 +46,7 @@ pub enum SealError {
     )]
     AuthenticationFailed,
     #[error("the metadata backup chunk is larger than a stripe")]
-    TooLong,
+    ChunkTooLarge,
 }
 
 /// Encrypts the chunks of one backup.
@@ -71,7 +71,7 @@ impl ChunkSealer {
     /// stripe id, because the id's `counter` field is the nonce.
     pub fn seal(&self, stripe_id: StripeId, plaintext: &[u8]) -> Result<Vec<u8>, SealError> {
         if plaintext.len() > CHUNK_BYTES_MAX {
-            return Err(SealError::TooLong);
+            return Err(SealError::ChunkTooLarge);
         }
         let mut sealed_chunk = Vec::with_capacity(HEADER_BYTES + plaintext.len() + TAG_BYTES);
         sealed_chunk.extend_from_slice(MAGIC);
@@ -87,7 +87,7 @@ impl ChunkSealer {
             Aad::from(aad),
             body,
         );
-        sealed_chunk.extend_from_slice(tag.map_err(|_| SealError::TooLong)?.as_ref());
+        sealed_chunk.extend_from_slice(tag.map_err(|_| SealError::ChunkTooLarge)?.as_ref());
         Ok(sealed_chunk)
     }
 }
@@ -118,16 +118,16 @@ pub fn decrypt_chunk(
     let (ciphertext, tag) = ciphertext_and_tag
         .split_last_chunk::<TAG_BYTES>()
         .ok_or(SealError::AuthenticationFailed)?;
-    let mut content = ciphertext.to_vec();
+    let mut plaintext = ciphertext.to_vec();
     derive_cipher(cluster_key, &salt)
         .open_in_place_separate_tag(
             nonce_for_stripe(stripe_id),
             Aad::from(associated_data(cluster_id, stripe_id, header)),
             tag,
-            &mut content,
+            &mut plaintext,
         )
         .map_err(|_| SealError::AuthenticationFailed)?;
-    Ok(content)
+    Ok(plaintext)
 }
 
 #[allow(clippy::expect_used)] // The key length is a constant.
@@ -224,7 +224,7 @@ mod tests {
         );
         assert_eq!(
             sealer.seal(stripe(1), &vec![0; CHUNK_BYTES_MAX + 1]),
-            Err(SealError::TooLong)
+            Err(SealError::ChunkTooLarge)
         );
     }
 }

@@ -207,7 +207,7 @@ impl Metadata {
             .applied_index;
         // Start at a random replica, so that one damaged replica does not affect every backup.
         let first_replica_index = rand::random_range(0..connections.len().max(1));
-        let (mut failure_reason, mut is_worth_retrying) =
+        let (mut failure_reason, mut may_have_changes) =
             ("no metadata replica responded".to_owned(), true);
         for allow_leader in [false, true] {
             let request = ExportRequest::BeginWithOptions(ExportOptions {
@@ -222,7 +222,7 @@ impl Metadata {
                 .take(connections.len())
             {
                 match freeze_on_replica(connection, group, request).await {
-                    Ok((_, ExportStarted::CHANGE_LOG_INCOMPLETE)) => is_worth_retrying = false,
+                    Ok((_, ExportStarted::CHANGE_LOG_INCOMPLETE)) => may_have_changes = false,
                     Ok((
                         connection,
                         ExportStarted {
@@ -244,7 +244,7 @@ impl Metadata {
                 }
             }
         }
-        if is_worth_retrying {
+        if may_have_changes {
             Err(MetadataError::Unavailable(failure_reason))
         } else {
             Ok(None)
@@ -307,12 +307,12 @@ async fn freeze_on_replica(
     group: MetaGroupId,
     request: ExportRequest,
 ) -> Result<(Arc<Connection>, ExportStarted), FreezeError> {
-    let connection_result = connection_result.clone()?;
-    let response = send_request(&connection_result, group, request).await?;
+    let connection = connection_result.clone()?;
+    let response = send_request(&connection, group, request).await?;
     match response.kind {
         FrameKind::Success => {
             let export_started = response.decode().ok_or_else(invalid_response_error)?;
-            Ok((connection_result, export_started))
+            Ok((connection, export_started))
         }
         FrameKind::NotLeader => Err(FreezeError::NotLeader(group)),
         _ => Err(response

@@ -18,7 +18,7 @@
 //! stripe's overrides also go to all of those groups.
 
 use crate::api::index::replication::QueueChange;
-use crate::api::index::{StripeState, VersionedIndexResponse, VersionsRequest};
+use crate::api::index::{ListVersionsRequest, StripeState, VersionedIndexResponse};
 use crate::api::{
     Config, Envelope, IndexCommand, IndexQuery, IndexRejection, IndexReply, IndexResponse,
 };
@@ -121,7 +121,7 @@ fn required_level_for_query(query: &IndexQuery) -> Level {
             version: Some(version),
             ..
         }
-        | IndexQuery::Versions(VersionsRequest {
+        | IndexQuery::Versions(ListVersionsRequest {
             after: Some((_, Some(version))),
             ..
         }) if version.is_foreign() => REMOTE_STORES_LEVEL,
@@ -387,7 +387,7 @@ mod tests {
     use tenfour_types::{DiskId, PlacementGroupId, PlacementOverride, ShardIndex};
 
     #[test]
-    fn shard_is_garbage_only_if_no_related_group_needs_it() {
+    fn stripe_is_garbage_only_if_no_related_group_needs_it() {
         let referenced_state = |override_disk_ids: &[u32]| {
             let to_override = |disk_id: &u32| PlacementOverride {
                 index: ShardIndex::new(3).unwrap(),

@@ -84,7 +84,7 @@ async fn send_join_request(
         HandshakeError::WrongKey => JoinError::UnknownToken(address.clone()),
         error => unreachable_error(error.to_string()),
     })?;
-    let connection_keys = ConnectionKeys::derive_unconditionally(session, &mut stream)
+    let connection_keys = ConnectionKeys::force_encryption(session, &mut stream)
         .await
         .map_err(|error| unreachable_error(error.to_string()))?;
     let (outbox, mut frame_reader) = connection_keys.split_stream(stream);

@@ -43,7 +43,7 @@ const PUBLISH_INTERVAL: Duration = Duration::from_secs(1);
 const INTERVALS_PER_IDLE_CHECK: u64 = 10;
 /// An idle lease publishes only if its read floor has advanced by this many log entries, or if the
 /// published floor prevents a group from freeing overwritten or deleted data.
-const IDLE_FLOOR_ADVANCE_MIN: u64 = 64;
+const IDLE_READ_FLOOR_ADVANCE_MIN: u64 = 64;
 /// Maximum number of watermarks sent per publish interval to a group with pending releases. The
 /// group frees one batch per watermark, and millions of releases may be pending after a backup.
 const RELEASE_BATCHES_MAX: usize = 32;
@@ -88,7 +88,7 @@ enum PublishReason {
     /// A command, stripe or read of this lease has finished.
     OperationsFinished,
     /// The group cannot free overwritten or deleted data until this lease's read floor advances.
-    BlocksRelease,
+    ReadFloorBlocksRelease,
     Idle,
 }
 
@@ -110,12 +110,12 @@ struct GroupState {
 
 impl GroupState {
     /// Registers a read at this log index, which keeps the read floor from passing the index.
-    fn pin(&mut self, log_index: u64) {
+    fn pin_log_index(&mut self, log_index: u64) {
         self.highest_applied_index = self.highest_applied_index.max(log_index);
         *self.read_counts_by_index.entry(log_index).or_default() += 1;
     }
 
-    fn unpin(&mut self, log_index: u64) {
+    fn unpin_log_index(&mut self, log_index: u64) {
         if let Some(count) = self.read_counts_by_index.get_mut(&log_index) {
             *count -= 1;
             if *count == 0 {
@@ -190,11 +190,11 @@ impl Lease {
 
     /// Allocates the next command id.
     pub fn allocate_command(&self) -> CommandTicket {
-        let sequence = self.inner.state.lock().command_numbers.allocate();
+        let command_number = self.inner.state.lock().command_numbers.allocate();
         CommandTicket {
             id: CommandId {
                 lease: self.id(),
-                sequence,
+                sequence: command_number,
             },
             lease: self.clone(),
         }
@@ -222,7 +222,7 @@ impl Lease {
     /// [`Lease::query`] avoids this restriction by pinning a log index before it sends the query.
     pub fn pin_read(&self, group: MetaGroupId, log_index: u64) -> ReadTicket {
         let mut state = self.inner.state.lock();
-        state.group_state_mut(group).pin(log_index);
+        state.group_state_mut(group).pin_log_index(log_index);
         let read_number = state.read_numbers.allocate();
         ReadTicket {
             read_number,
@@ -367,7 +367,7 @@ impl LeaseInner {
             ) {
                 (.., true) => PublishReason::ReleaseReady,
                 (true, ..) => PublishReason::OperationsFinished,
-                (_, true, _) => PublishReason::BlocksRelease,
+                (_, true, _) => PublishReason::ReadFloorBlocksRelease,
                 _ => PublishReason::Idle,
             };
             if let Some(watermark) = self.advance_watermark(group, applied_index, reason) {
@@ -470,8 +470,8 @@ impl LeaseInner {
         let should_publish = match reason {
             PublishReason::ReleaseReady => true,
             PublishReason::OperationsFinished => watermark != published_watermark,
-            PublishReason::BlocksRelease => floor_advance > 0,
-            PublishReason::Idle => floor_advance >= IDLE_FLOOR_ADVANCE_MIN,
+            PublishReason::ReadFloorBlocksRelease => floor_advance > 0,
+            PublishReason::Idle => floor_advance >= IDLE_READ_FLOOR_ADVANCE_MIN,
         };
         should_publish.then_some(watermark)
     }
@@ -482,11 +482,11 @@ impl LeaseInner {
         group: MetaGroupId,
         watermark: Watermark,
     ) -> Result<Duration, MetadataError> {
-        let sequence = self.state.lock().command_numbers.allocate();
+        let command_number = self.state.lock().command_numbers.allocate();
         let envelope = Envelope {
             id: CommandId {
                 lease: self.id,
-                sequence,
+                sequence: command_number,
             },
             config_version: ConfigVersion(u64::MAX),
             command: IndexCommand::AdvanceWatermark {
@@ -500,7 +500,7 @@ impl LeaseInner {
         let mut state = self.state.lock();
         // The command is idempotent, so mark it as decided whatever its outcome. Otherwise its
         // sequence number would hold the watermark back.
-        state.command_numbers.release(sequence);
+        state.command_numbers.release(command_number);
         match result? {
             Ok(_) => state.group_state_mut(group).published_watermark = watermark,
             Err(IndexRejection::LeaseEnded) => state.is_ended = true,

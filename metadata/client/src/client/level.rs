@@ -111,12 +111,12 @@ mod tests {
 
     #[tokio::test]
     async fn heartbeat_of_starting_node_is_not_sent_at_feature_level_1() {
-        let config = MetadataClientOptions::new(
+        let options = MetadataClientOptions::new(
             ClusterId([9; 16]),
             ClusterKey::from_bytes([7; 32]),
             Vec::<HostPort>::new(),
         );
-        let metadata = Metadata::unconnected(&config);
+        let metadata = Metadata::unconnected(&options);
         let starting_node_heartbeat = Heartbeat {
             is_opening: true,
             ..Heartbeat::default()

@@ -1,7 +1,7 @@
 //! Object listings. Object keys are hashed across several metadata Raft groups, so a listing
 //! fetches one page from each group and merges the pages in key order.
 
-use crate::api::index::{IndexResponse, VersionListEntry, VersionPage, VersionsRequest};
+use crate::api::index::{IndexResponse, ListVersionsRequest, VersionListEntry, VersionPage};
 use crate::api::{IndexQuery, ListEntry, ListPage, ListRequest};
 use crate::client::{Metadata, MetadataError, invalid_response_error};
 use tenfour_types::ConfigVersion;
@@ -30,7 +30,7 @@ impl Metadata {
     /// Like `list_objects`, but lists all object versions.
     pub async fn list_versions(
         &self,
-        request: VersionsRequest,
+        request: ListVersionsRequest,
     ) -> Result<(ConfigVersion, VersionPage), MetadataError> {
         let extract_page = |response| match response {
             IndexResponse::Versions(page) => Some((page.entries, page.has_more)),

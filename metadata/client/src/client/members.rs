@@ -20,7 +20,7 @@ pub(super) const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Initial delay before polling a lagging voter again. The delay doubles after each poll.
 const LAG_POLL_INITIAL_BACKOFF: Duration = Duration::from_millis(8);
 /// Timeout for connecting to a replica in order to learn its id.
-const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of a request for a table digest. It is long, because the replica reads all of the
 /// group's tables.
 const DIGEST_TIMEOUT: Duration = Duration::from_secs(600);
@@ -86,7 +86,7 @@ impl Metadata {
                 "no metadata replica responded".to_owned(),
             ));
         }
-        let progress_by_group = status.applied_index_and_voters_by_group();
+        let catch_up_targets = status.applied_index_and_voters_by_group();
         let catch_up_futures =
             status
                 .replicas
@@ -96,7 +96,7 @@ impl Metadata {
                     Some(wait_for_catch_up(
                         link,
                         replica_status,
-                        &progress_by_group,
+                        &catch_up_targets,
                         deadline,
                     ))
                 });
@@ -188,7 +188,7 @@ impl Metadata {
         let address = address.into();
         let link = self.inner.router.new_link_to(&address);
         let unavailable_error = |reason: String| MetadataError::Unavailable(reason);
-        match tokio::time::timeout(HELLO_TIMEOUT.scaled(), link.get_or_connect()).await {
+        match tokio::time::timeout(HANDSHAKE_TIMEOUT.scaled(), link.get_or_connect()).await {
             Ok(Ok(connection)) => Ok(connection.replica_id),
             Ok(Err(LinkError::WrongPeer(_, reason))) => Err(MetadataError::ClusterMismatch(reason)),
             Ok(Err(error)) => Err(unavailable_error(error.to_string())),
@@ -359,19 +359,19 @@ impl Metadata {
 /// load, every follower is a few entries behind. Only a follower that stays behind is unfit to take
 /// over as leader.
 ///
-/// `progress_by_group` maps each group to the applied index of its leader and the ids of its
+/// `catch_up_targets` maps each group to the applied index of its leader and the ids of its
 /// voters. This function polls until the replica has reached that index in every group where it
 /// votes, or until `deadline`. A lagging replica is polled at least once. Each poll updates the log
 /// indexes of the lagging groups in `replica_status`.
 async fn wait_for_catch_up(
     replica_link: &Link,
     replica_status: &mut ReplicaStatus,
-    progress_by_group: &BTreeMap<MetaGroupId, (u64, Vec<u64>)>,
+    catch_up_targets: &BTreeMap<MetaGroupId, (u64, Vec<u64>)>,
     deadline: Instant,
 ) {
     let (replica_id, mut backoff) = (replica_status.replica_id, LAG_POLL_INITIAL_BACKOFF.scaled());
     let is_lagging = |group_status: &GroupStatus| {
-        progress_by_group
+        catch_up_targets
             .get(&group_status.group)
             .is_some_and(|(leader_applied_index, voters)| {
                 voters.contains(&replica_id) && group_status.applied_index < *leader_applied_index

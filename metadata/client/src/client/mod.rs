@@ -164,14 +164,14 @@ impl Metadata {
         Self::connect_with_scope(options, ConfigScope::Full)
     }
 
-    /// Like [`Metadata::connect`], but loads and refreshes only the part of the config that `scope`
+    /// Like [`Metadata::connect`], but loads and refreshes only the part of the config that `config_scope`
     /// selects.
     pub fn connect_with_scope(
         options: MetadataClientOptions,
-        scope: ConfigScope,
+        config_scope: ConfigScope,
     ) -> BoxFuture<'static, Result<Self, MetadataError>> {
         Box::pin(async move {
-            let metadata = Self::unconnected_with_scope(&options, scope);
+            let metadata = Self::unconnected_with_scope(&options, config_scope);
             metadata.refresh_config().await?;
             metadata.refresh_map().await?;
             metadata.refresh_level().await?;

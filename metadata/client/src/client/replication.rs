@@ -1,7 +1,9 @@
 //! Reads and changes the queues of S3 bucket replication. Each metadata Raft group stores a queue
 //! for the objects that it holds. A task is one queued object version.
 
-use crate::api::index::replication::{BACKLOGS_MAX, BacklogView, QueueChange, TaskPage, TaskState};
+use crate::api::index::replication::{
+    BACKLOGS_MAX, BucketBacklog, QueueChange, TaskPage, TaskState,
+};
 use crate::api::{Envelope, IndexCommand, IndexQuery, IndexReply, IndexResponse};
 use crate::client::{Metadata, MetadataError, invalid_response_error};
 use tenfour_types::{BucketId, CommandId, ConfigVersion, LeaseId, MetaGroupId};
@@ -11,10 +13,10 @@ impl Metadata {
     pub async fn replication_backlogs(
         &self,
         group: MetaGroupId,
-    ) -> Result<Vec<BacklogView>, MetadataError> {
-        let mut backlogs = Vec::<BacklogView>::new();
+    ) -> Result<Vec<BucketBacklog>, MetadataError> {
+        let mut backlogs = Vec::<BucketBacklog>::new();
         loop {
-            let last_bucket_id = backlogs.last().map(|view| view.bucket);
+            let last_bucket_id = backlogs.last().map(|backlog| backlog.bucket);
             let response = self.query(
                 group,
                 IndexQuery::ReplicationBacklogs {

@@ -446,11 +446,11 @@ mod tests {
                     .await
                     .unwrap();
                 let (read_half, write_half) = stream.into_split();
-                let (mut frames, outbox) = (
+                let (mut frame_reader, outbox) = (
                     FrameReader::new(read_half, None),
                     Outbox::new(write_half, None),
                 );
-                while let Ok(Some(frame)) = frames.next().await {
+                while let Ok(Some(frame)) = frame_reader.next().await {
                     let Some(kind) = response_kind else { break };
                     outbox.enqueue(|out| {
                         Frame::write(out, frame.request_id, kind, frame.group_id, &"no")
@@ -516,7 +516,7 @@ mod tests {
         );
     }
 
-    async fn request_error_with_mock_replicas(
+    async fn send_and_expect_error(
         response_kinds: [Option<FrameKind>; 2],
         timeout_error: MetadataError,
     ) -> MetadataError {
@@ -547,19 +547,17 @@ mod tests {
         let outcome_unknown = || MetadataError::OutcomeUnknown;
         let rejected_error = MetadataError::Rejected("no".to_owned());
         assert_eq!(
-            request_error_with_mock_replicas([None, Some(FrameKind::Rejected)], outcome_unknown())
-                .await,
+            send_and_expect_error([None, Some(FrameKind::Rejected)], outcome_unknown()).await,
             outcome_unknown()
         );
         assert_eq!(
-            request_error_with_mock_replicas([Some(FrameKind::Rejected), None], outcome_unknown())
-                .await,
+            send_and_expect_error([Some(FrameKind::Rejected), None], outcome_unknown()).await,
             rejected_error
         );
         // The reply cannot be decoded as a `bool`, but it shows that the command was applied. The
         // outcome is therefore unknown, not a failure.
         assert_eq!(
-            request_error_with_mock_replicas(
+            send_and_expect_error(
                 [Some(FrameKind::NotLeader), Some(FrameKind::Success)],
                 outcome_unknown()
             )
@@ -569,8 +567,7 @@ mod tests {
         // A read never has an unknown outcome.
         let timeout_error = MetadataError::Unavailable("late".to_owned());
         assert_eq!(
-            request_error_with_mock_replicas([None, Some(FrameKind::Rejected)], timeout_error)
-                .await,
+            send_and_expect_error([None, Some(FrameKind::Rejected)], timeout_error).await,
             rejected_error
         );
     }

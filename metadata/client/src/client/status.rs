@@ -138,7 +138,7 @@ impl MetadataStatus {
     pub fn count_current_and_lagging_voters(&self, leader_status: &GroupStatus) -> (usize, usize) {
         // Without a leader, replicas do not learn the commit index, so small differences between
         // their applied indexes do not indicate lag.
-        let required_index = if self.leader_id(leader_status.group).is_some() {
+        let required_applied_index = if self.leader_id(leader_status.group).is_some() {
             leader_status.applied_index
         } else {
             0
@@ -159,7 +159,7 @@ impl MetadataStatus {
         // A replica behind the leader's purged index needs a full snapshot.
         let is_caught_up = |applied_index: &u64| {
             applied_index + LAG_ENTRIES_MAX >= leader_status.last_log_index
-                && *applied_index >= leader_status.purged_index.max(required_index)
+                && *applied_index >= leader_status.purged_index.max(required_applied_index)
         };
         let (caught_up_indexes, lagging_indexes): (Vec<u64>, Vec<u64>) = leader_status
             .voters

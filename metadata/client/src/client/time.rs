@@ -28,7 +28,7 @@ impl Metadata {
                 match self
                     .query(group, IndexQuery::Time)
                     .await
-                    .map(|reply| reply.response)
+                    .map(|response| response.response)
                 {
                     Ok(IndexResponse::Time(now_ms)) if now_ms >= time_ms => return true,
                     Ok(_) if self.request_time_update().await => sleep(POLL_INTERVAL).await,

@@ -133,13 +133,13 @@ fn check_table_of_contents(table_path: &Path) -> io::Result<()> {
     let mut trailer = [0; TRAILER_BYTES as usize];
     file.read_exact_at(&mut trailer, trailer_offset)?;
     // If the magic number is missing, fjall reports the error itself when it opens the table.
-    let Some(fields) = trailer.strip_prefix(TRAILER_MAGIC) else {
+    let Some(trailer_fields) = trailer.strip_prefix(TRAILER_MAGIC) else {
         return Ok(());
     };
-    let Some((checksum, fields)) = fields.split_first_chunk() else {
+    let Some((checksum, after_checksum)) = trailer_fields.split_first_chunk() else {
         return Ok(());
     };
-    let Some((offset_bytes, _)) = fields.split_first_chunk() else {
+    let Some((offset_bytes, _)) = after_checksum.split_first_chunk() else {
         return Ok(());
     };
     let toc_offset = u64::from_le_bytes(*offset_bytes);

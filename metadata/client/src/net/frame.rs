@@ -178,7 +178,7 @@ impl Frame {
     }
 
     fn write_with_limit(
-        max_bytes: usize,
+        max_frame_bytes: usize,
         out: &mut Vec<u8>,
         (request_id, kind, group_id): (u64, FrameKind, u16),
         write_body: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
@@ -192,7 +192,7 @@ impl Frame {
             let frame_len = out.len() - frame_start - LENGTH_BYTES;
             u32::try_from(frame_len)
                 .ok()
-                .filter(|_| frame_len <= max_bytes)
+                .filter(|_| frame_len <= max_frame_bytes)
                 .ok_or_else(frame_too_large_error)
         });
         match result {
@@ -255,7 +255,7 @@ pub struct FrameReader {
     decryptor: Option<Opener>,
     buffer: BytesMut,
     /// Maximum accepted frame size.
-    max_bytes: usize,
+    max_frame_bytes: usize,
 }
 
 impl FrameReader {
@@ -264,7 +264,7 @@ impl FrameReader {
             read_half,
             decryptor,
             buffer: BytesMut::with_capacity(READ_BUFFER_BYTES),
-            max_bytes: MESSAGE_BYTES_MAX,
+            max_frame_bytes: MESSAGE_BYTES_MAX,
         }
     }
 
@@ -272,7 +272,7 @@ impl FrameReader {
     /// some responses grows with the cluster.
     pub fn for_responses(self) -> Self {
         Self {
-            max_bytes: RESPONSE_BYTES_MAX,
+            max_frame_bytes: RESPONSE_BYTES_MAX,
             ..self
         }
     }
@@ -280,7 +280,7 @@ impl FrameReader {
     /// Returns the next frame, or `None` at a clean end of stream. Cancel-safe.
     pub async fn next(&mut self) -> io::Result<Option<Frame>> {
         loop {
-            if let Some(frame) = take_frame(&mut self.buffer, self.max_bytes)? {
+            if let Some(frame) = take_frame(&mut self.buffer, self.max_frame_bytes)? {
                 return Ok(Some(frame));
             }
             if self.receive().await? == 0 {
@@ -323,8 +323,8 @@ impl FrameReader {
 }
 
 /// Takes the next frame from `buffer` if it is complete. Fails if the frame is larger than
-/// `max_bytes`, or shorter than its header.
-pub fn take_frame(buffer: &mut BytesMut, max_bytes: usize) -> io::Result<Option<Frame>> {
+/// `max_frame_bytes`, or shorter than its header.
+pub fn take_frame(buffer: &mut BytesMut, max_frame_bytes: usize) -> io::Result<Option<Frame>> {
     let Some((length_field, _)) = buffer.split_first_chunk::<LENGTH_BYTES>() else {
         return Ok(None);
     };
@@ -335,7 +335,7 @@ pub fn take_frame(buffer: &mut BytesMut, max_bytes: usize) -> io::Result<Option<
             "received a metadata message that is shorter than the frame header",
         ));
     }
-    if frame_len > max_bytes {
+    if frame_len > max_frame_bytes {
         return Err(frame_too_large_error());
     }
     if buffer.len() < LENGTH_BYTES + frame_len {

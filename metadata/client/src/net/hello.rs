@@ -21,7 +21,7 @@ pub struct Hello {
     /// Whether the sender supports or prefers encryption on this connection. `to_bytes` appends it
     /// after the feature level, so that older releases ignore it.
     #[serde(skip)]
-    pub encryption: EncryptionOffer,
+    pub encryption_offer: EncryptionOffer,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -63,13 +63,13 @@ impl Hello {
             cluster,
             role,
             max_feature_level,
-            encryption: encryption_offer,
+            encryption_offer,
         }
     }
 
     pub fn with_encryption_offer(&self, encryption_offer: EncryptionOffer) -> Self {
         Self {
-            encryption: encryption_offer,
+            encryption_offer,
             ..self.clone()
         }
     }
@@ -78,8 +78,8 @@ impl Hello {
         let mut bytes = postcard::to_stdvec(&(self, self.max_feature_level)).unwrap_or_default();
         // Omit a `PlainText` offer, so that the encoding matches that of releases without
         // encryption support.
-        if self.encryption != EncryptionOffer::PlainText {
-            bytes.push(self.encryption.code());
+        if self.encryption_offer != EncryptionOffer::PlainText {
+            bytes.push(self.encryption_offer.code());
         }
         bytes
     }
@@ -93,7 +93,7 @@ impl Hello {
             .first()
             .copied()
             .map_or(EncryptionOffer::PlainText, EncryptionOffer::from_code);
-        (peer_hello.max_feature_level, peer_hello.encryption) =
+        (peer_hello.max_feature_level, peer_hello.encryption_offer) =
             (max_feature_level, encryption_offer);
         if peer_hello.protocol_version != self.protocol_version {
             return Err(HelloError::ProtocolMismatch {
@@ -156,7 +156,10 @@ mod tests {
             .decode_and_check_peer(&encoded_old_hello)
             .expect("the hello message should encode and decode");
         assert_eq!(
-            (received_hello.max_feature_level, received_hello.encryption),
+            (
+                received_hello.max_feature_level,
+                received_hello.encryption_offer
+            ),
             (Level(2), EncryptionOffer::PlainText)
         );
     }

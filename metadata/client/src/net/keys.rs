@@ -38,14 +38,17 @@ impl ConnectionKeys {
         local_hello: &Hello,
         peer_hello: &Hello,
     ) -> Result<Self, EncryptionSetupError> {
-        match local_hello.encryption.negotiate(peer_hello.encryption)? {
-            true => Self::derive_unconditionally(session, stream).await,
+        match local_hello
+            .encryption_offer
+            .negotiate(peer_hello.encryption_offer)?
+        {
+            true => Self::force_encryption(session, stream).await,
             false => Ok(Self(None)),
         }
     }
 
     /// Derives keys to encrypt the connection, even if this process is configured not to encrypt.
-    pub async fn derive_unconditionally(
+    pub async fn force_encryption(
         session: Session,
         stream: &mut TcpStream,
     ) -> Result<Self, EncryptionSetupError> {
@@ -81,25 +84,28 @@ mod tests {
         acceptor_setting: WireEncryption,
     ) -> (ConnectionEnd, ConnectionEnd, bool) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let client = TcpStream::connect(listener.local_addr().unwrap())
+        let client_stream = TcpStream::connect(listener.local_addr().unwrap())
             .await
             .unwrap();
-        let server = listener.accept().await.unwrap().0;
+        let server_stream = listener.accept().await.unwrap().0;
         let (key, hello) = (
             ClusterKey::generate(),
             Hello::new(ClusterId([1; 16]), Role::Client),
         );
-        let hellos = [(&client, initiator_setting), (&server, acceptor_setting)].map(
-            |(stream, encryption)| {
-                hello
-                    .with_encryption_offer(EncryptionOffer::for_stream(stream, encryption).unwrap())
-            },
-        );
+        let hellos = [
+            (&client_stream, initiator_setting),
+            (&server_stream, acceptor_setting),
+        ]
+        .map(|(stream, encryption_setting)| {
+            hello.with_encryption_offer(
+                EncryptionOffer::for_stream(stream, encryption_setting).unwrap(),
+            )
+        });
         let encoded_hellos = hellos.each_ref().map(Hello::to_bytes);
-        let (mut client, mut server) = (client, server);
+        let (mut client_stream, mut server_stream) = (client_stream, server_stream);
         let (client_session, server_session) = tokio::join!(
-            handshake::initiate_session(&mut client, &key, &encoded_hellos[0]),
-            handshake::accept_session(&mut server, &key, &encoded_hellos[1]),
+            handshake::initiate_session(&mut client_stream, &key, &encoded_hellos[0]),
+            handshake::accept_session(&mut server_stream, &key, &encoded_hellos[1]),
         );
         let negotiate = async |session: Session, stream: &mut TcpStream, local_hello: &Hello| {
             let peer_hello = local_hello
@@ -108,13 +114,13 @@ mod tests {
             ConnectionKeys::negotiate(session, stream, local_hello, &peer_hello).await
         };
         let (client_keys, server_keys) = tokio::join!(
-            negotiate(client_session.unwrap(), &mut client, &hellos[0]),
-            negotiate(server_session.unwrap(), &mut server, &hellos[1]),
+            negotiate(client_session.unwrap(), &mut client_stream, &hellos[0]),
+            negotiate(server_session.unwrap(), &mut server_stream, &hellos[1]),
         );
         let is_encrypted = client_keys.as_ref().is_ok_and(|keys| keys.0.is_some());
         (
-            client_keys.map(|keys| keys.split_stream(client)),
-            server_keys.map(|keys| keys.split_stream(server)),
+            client_keys.map(|keys| keys.split_stream(client_stream)),
+            server_keys.map(|keys| keys.split_stream(server_stream)),
             is_encrypted,
         )
     }
@@ -140,16 +146,16 @@ mod tests {
                 let writer_outbox = Arc::clone(outbox);
                 tokio::spawn(async move { writer_outbox.run_writer().await });
                 // Fill the socket buffer, so that encrypted records are split across writes.
-                for id in 0..20u64 {
-                    let body = vec![id as u8; 1 + id as usize * 50_000];
+                for request_id in 0..20u64 {
+                    let body = vec![request_id as u8; 1 + request_id as usize * 50_000];
                     assert!(outbox.enqueue(|out| Frame::write(
                         out,
-                        id,
+                        request_id,
                         FrameKind::Success,
                         3,
                         &body
                     )));
-                    if id % 3 == 0 {
+                    if request_id % 3 == 0 {
                         outbox.try_flush();
                     } else {
                         outbox.schedule_flush();
@@ -157,7 +163,7 @@ mod tests {
                 }
             }
             for frame_reader in [&mut server_reader, &mut client_reader] {
-                for id in 0..20u64 {
+                for request_id in 0..20u64 {
                     let frame = frame_reader
                         .next()
                         .await
@@ -165,7 +171,8 @@ mod tests {
                         .expect("the connection closed before all frames arrived");
                     let body: Vec<u8> = frame.decode().expect("failed to decode the frame's body");
                     assert!(
-                        frame.request_id == id && body == vec![id as u8; 1 + id as usize * 50_000]
+                        frame.request_id == request_id
+                            && body == vec![request_id as u8; 1 + request_id as usize * 50_000]
                     );
                 }
             }

@@ -128,10 +128,10 @@ impl ConnectFailures {
     /// Returns the last error if the backoff period after it has not ended yet.
     fn cached_error_during_backoff(&self, now: Instant) -> Option<LinkError> {
         let (failed_at, error) = self.last_failure.as_ref()?;
-        (now.saturating_duration_since(*failed_at) < self.backoff()).then(|| error.clone())
+        (now.saturating_duration_since(*failed_at) < self.backoff_duration()).then(|| error.clone())
     }
 
-    fn backoff(&self) -> Duration {
+    fn backoff_duration(&self) -> Duration {
         let backoff =
             RECONNECT_DELAY.saturating_mul(1 << self.wrong_peer_count.saturating_sub(1).min(16));
         backoff.min(WRONG_PEER_BACKOFF_MAX).scaled()
@@ -329,14 +329,14 @@ impl Connection {
             let (outbox, tracker) = (Arc::clone(&outbox), Arc::clone(&tracker));
             async move {
                 outbox.run_writer().await;
-                tracker.fail_pending_requests();
+                tracker.close_and_fail_requests();
             }
         });
         let reader_task = tokio::spawn({
             let (outbox, tracker) = (Arc::clone(&outbox), Arc::clone(&tracker));
             async move {
                 tracker.read_responses(frame_reader).await;
-                tracker.fail_pending_requests();
+                tracker.close_and_fail_requests();
                 outbox.close();
             }
         });
@@ -356,7 +356,7 @@ impl Connection {
 
     /// Closes the connection and fails all pending requests.
     pub fn close(&self) {
-        self.tracker.fail_pending_requests();
+        self.tracker.close_and_fail_requests();
         self.outbox.close();
         for task in self.tasks.lock().drain(..) {
             task.abort();
@@ -376,10 +376,10 @@ impl Connection {
             return Err(LinkError::ConnectionLost);
         }
         let request_id = self.tracker.next_request_id.fetch_add(1, Ordering::Relaxed);
-        let (sender, response_receiver) = oneshot::channel();
+        let (response_sender, response_receiver) = oneshot::channel();
         match self.tracker.response_senders.lock().as_mut() {
             Some(response_senders) if response_senders.len() < PENDING_REQUESTS_MAX => {
-                response_senders.insert(request_id, sender)
+                response_senders.insert(request_id, response_sender)
             }
             Some(_) => return Err(LinkError::TooLargeOrTooManyInFlight),
             None => return Err(LinkError::ConnectionLost),
@@ -478,7 +478,7 @@ impl RequestTracker {
             && self.opened_at.elapsed() > last_received_since_open + SILENCE_TIMEOUT.scaled()
     }
 
-    fn fail_pending_requests(&self) {
+    fn close_and_fail_requests(&self) {
         drop(self.response_senders.lock().take());
     }
 }
@@ -538,7 +538,7 @@ mod tests {
         let mut backoffs_ms_for = |make_error: fn(HostPort) -> LinkError| {
             std::array::from_fn::<_, 9, _>(|_| {
                 failures.record_failure(make_error(address.clone()), now);
-                failures.backoff().as_millis()
+                failures.backoff_duration().as_millis()
             })
         };
         let wrong_peer_error = |address| LinkError::WrongPeer(address, String::new());

@@ -97,8 +97,8 @@ impl FromStr for JoinToken {
 }
 
 impl fmt::Debug for JoinToken {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "JoinToken({:016x}, hidden)", self.id)
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "JoinToken({:016x}, hidden)", self.id)
     }
 }
 

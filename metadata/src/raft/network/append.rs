@@ -121,9 +121,9 @@ impl InFlightAppend {
         let mut task = JoinSet::new();
         task.spawn(async move {
             let started_at = Instant::now();
-            let outcome =
+            let result =
                 send_append(&peer, group_id, &request, request_bytes, openraft_timeout).await;
-            match &outcome {
+            match &result {
                 Ok(_) => peer.append_size_limit.adapt_to_latency(
                     request_bytes,
                     was_truncated,
@@ -132,7 +132,7 @@ impl InFlightAppend {
                 ),
                 Err(_) => peer.append_size_limit.reset(),
             }
-            outcome
+            result
         });
         Self {
             vote,
@@ -170,15 +170,15 @@ async fn send_append(
     } else {
         Arc::clone(&control_connection)
     };
-    let outcome = tokio::select! {
+    let result = tokio::select! {
         biased;
         outcome = connection.request_with_timeout(transfer_timeout(request_bytes), FrameKind::Append, group_id, postcard_encoder(request)) => outcome,
         () = send_heartbeats_until_closed(&control_connection, group_id, request.vote, heartbeat_interval) => Err(LinkError::ConnectionLost),
     };
-    if is_bulk && outcome.is_err() {
+    if is_bulk && result.is_err() {
         connection.close();
     }
-    outcome
+    result
 }
 
 /// Sends heartbeats while entries are in flight, because openraft sends none during that time.
@@ -188,7 +188,7 @@ async fn send_heartbeats_until_closed(
     control_connection: &Connection,
     group_id: u16,
     vote: Vote,
-    interval: Duration,
+    heartbeat_interval: Duration,
 ) {
     let heartbeat = AppendEntriesRequest::<TypeConfig> {
         vote,
@@ -196,15 +196,16 @@ async fn send_heartbeats_until_closed(
         entries: Vec::new(),
         leader_commit: None,
     };
-    tokio::time::sleep(interval).await;
+    tokio::time::sleep(heartbeat_interval).await;
     while control_connection.is_open() {
         let heartbeat_response = control_connection.request_with_timeout(
-            interval,
+            heartbeat_interval,
             FrameKind::Append,
             group_id,
             postcard_encoder(&heartbeat),
         );
-        let _ = futures::future::join(heartbeat_response, tokio::time::sleep(interval)).await;
+        let _ =
+            futures::future::join(heartbeat_response, tokio::time::sleep(heartbeat_interval)).await;
     }
 }
 
@@ -213,23 +214,23 @@ impl PeerClient {
     /// least one entry.
     ///
     /// If an earlier request for a prefix of these entries is still in flight, waits for its
-    /// response instead. openraft drops this future after `timeout`.
+    /// response instead. openraft drops this future after `openraft_timeout`.
     pub(super) async fn send_entries(
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
-        timeout: Duration,
+        openraft_timeout: Duration,
     ) -> Result<AppendEntriesResponse<u64>, CallError> {
         let (peer, group_id, last_requested_log_id) = (
             Arc::clone(self.connections()?),
             self.network.group_id,
             last_log_id(&request),
         );
-        let timeout_logger = TimeoutLogger::new(peer.control_link.address(), timeout);
+        let timeout_logger = TimeoutLogger::new(peer.control_link.address(), openraft_timeout);
         self.in_flight_append
             .take_if(|in_flight_append| !in_flight_append.is_prefix_of(&request));
-        let in_flight_append = self
-            .in_flight_append
-            .get_or_insert_with(|| InFlightAppend::start(peer, group_id, request, timeout));
+        let in_flight_append = self.in_flight_append.get_or_insert_with(|| {
+            InFlightAppend::start(peer, group_id, request, openraft_timeout)
+        });
         let (last_sent_log_id, join_result) = (
             in_flight_append.last_log_id,
             in_flight_append.task.join_next().await,
@@ -255,7 +256,7 @@ mod tests {
     const TARGET_LATENCY: Duration = Duration::from_millis(200);
 
     /// Returns the limit after twenty maximum-size requests over a link of this speed.
-    fn converged_limit(limit: &AppendSizeLimit, bytes_per_second: f64) -> usize {
+    fn adapt_until_converged(limit: &AppendSizeLimit, bytes_per_second: f64) -> usize {
         for _ in 0..20 {
             let request_bytes = limit.0.load(Ordering::Relaxed);
             limit.adapt_to_latency(
@@ -271,9 +272,9 @@ mod tests {
     #[test]
     fn size_limit_follows_the_speed_of_the_link() {
         let limit = AppendSizeLimit::default();
-        assert_eq!(converged_limit(&limit, 1e9), SIZE_LIMIT_BYTES_MAX);
-        assert!(converged_limit(&limit, 1e6).abs_diff(200_000) < 100);
-        assert_eq!(converged_limit(&limit, 1e4), SIZE_LIMIT_BYTES_MIN);
+        assert_eq!(adapt_until_converged(&limit, 1e9), SIZE_LIMIT_BYTES_MAX);
+        assert!(adapt_until_converged(&limit, 1e6).abs_diff(200_000) < 100);
+        assert_eq!(adapt_until_converged(&limit, 1e4), SIZE_LIMIT_BYTES_MIN);
         limit.adapt_to_latency(100, false, Duration::from_micros(1), TARGET_LATENCY);
         assert_eq!(
             limit.0.load(Ordering::Relaxed),

@@ -66,7 +66,7 @@ enum TransferError {
     Read(#[from] io::Error),
     /// The peer follows a newer leader.
     #[error("this replica is no longer the leader: its peer follows a newer leader (vote {0})")]
-    HigherVote(Vote),
+    Deposed(Vote),
 }
 
 impl PeerClient {
@@ -86,7 +86,7 @@ impl PeerClient {
             .await
         {
             Ok(()) => Ok(vote),
-            Err(TransferError::HigherVote(newer_vote)) => Ok(newer_vote),
+            Err(TransferError::Deposed(newer_vote)) => Ok(newer_vote),
             Err(TransferError::Call(error)) => {
                 Err(StreamingError::Unreachable(Unreachable::new(&error)))
             }
@@ -191,8 +191,8 @@ impl PeerClient {
             return Ok(false);
         };
         if peer_applied_index < last_log_id.index {
-            let (mut log_source, started_at) = (LogSource::new(self), Instant::now());
-            let Some(mut prev_log_id) = log_source
+            let (mut entry_reader, started_at) = (CatchUpEntryReader::new(self), Instant::now());
+            let Some(mut prev_log_id) = entry_reader
                 .read(peer_applied_index, peer_applied_index + 1)
                 .await?
                 .pop()
@@ -203,7 +203,7 @@ impl PeerClient {
             let mut message_count = 0;
             while prev_log_id.index < last_log_id.index {
                 let message_started_at = Instant::now();
-                let entries = log_source
+                let entries = entry_reader
                     .read(prev_log_id.index + 1, last_log_id.index + 1)
                     .await?;
                 let Some(batch_last_log_id) = entries.last().map(|entry| entry.log_id) else {
@@ -316,7 +316,7 @@ impl PeerClient {
             AppendEntriesResponse::Success => Ok(true),
             AppendEntriesResponse::PartialSuccess(_) | AppendEntriesResponse::Conflict => Ok(false),
             AppendEntriesResponse::HigherVote(newer_vote) => {
-                Err(TransferError::HigherVote(newer_vote))
+                Err(TransferError::Deposed(newer_vote))
             }
         }
     }
@@ -431,7 +431,7 @@ impl PeerClient {
         );
         let peer_vote: Vote = install_request.await?;
         if peer_vote > table_copy.vote {
-            Err(TransferError::HigherVote(peer_vote))
+            Err(TransferError::Deposed(peer_vote))
         } else {
             Ok(())
         }
@@ -444,12 +444,12 @@ async fn throttle(message_started_at: Instant) {
 }
 
 /// Reads Raft log entries from the log archive, or from the log itself if the archive lacks them.
-struct LogSource {
+struct CatchUpEntryReader {
     archive_reader: Option<ArchiveReader>,
     log: LogStore,
 }
 
-impl LogSource {
+impl CatchUpEntryReader {
     fn new(client: &PeerClient) -> Self {
         Self {
             archive_reader: Some(client.network.archive.reader()),
@@ -464,15 +464,15 @@ impl LogSource {
         start_index: u64,
         end_index: u64,
     ) -> Result<Vec<Entry>, TransferError> {
-        if let Some(mut archive) = self.archive_reader.take() {
+        if let Some(mut archive_reader) = self.archive_reader.take() {
             let read_task = tokio::task::spawn_blocking(move || {
                 (
-                    archive.read(start_index, end_index, MESSAGE_TARGET_BYTES),
-                    archive,
+                    archive_reader.read(start_index, end_index, MESSAGE_TARGET_BYTES),
+                    archive_reader,
                 )
             });
-            let (entries, archive) = read_task.await.map_err(io::Error::other)?;
-            self.archive_reader = Some(archive);
+            let (entries, archive_reader) = read_task.await.map_err(io::Error::other)?;
+            self.archive_reader = Some(archive_reader);
             if !entries.is_empty() {
                 return Ok(entries);
             }

@@ -97,7 +97,7 @@ pub(crate) struct GroupLiveness {
     applied_index: watch::Receiver<u64>,
     heartbeat_interval: Duration,
     /// How long after each heartbeat a follower neither campaigns nor votes for another candidate.
-    lease_duration: Duration,
+    leader_lease_duration: Duration,
     /// Delay between the expiry of the leader's lease and an election. It is random, so that the
     /// replicas do not all campaign at once.
     election_delay: Duration,
@@ -126,11 +126,12 @@ impl GroupLiveness {
         applied_index: watch::Receiver<u64>,
         timing: RaftTiming,
     ) -> Arc<Self> {
-        let (heartbeat_interval, lease_duration) = (
+        let (heartbeat_interval, leader_lease_duration) = (
             timing.heartbeat_interval.scaled(),
             timing.election_max.scaled(),
         );
-        let election_delay = rand::random_range(timing.election_min.scaled()..=lease_duration);
+        let election_delay =
+            rand::random_range(timing.election_min.scaled()..=leader_lease_duration);
         let (last_heartbeat_at, follower_acks, group_id) =
             (Mutex::default(), Mutex::default(), network.group_id);
         let liveness = Arc::new(Self {
@@ -138,7 +139,7 @@ impl GroupLiveness {
             network,
             applied_index,
             heartbeat_interval,
-            lease_duration,
+            leader_lease_duration,
             election_delay,
             last_heartbeat_at,
             follower_acks,
@@ -170,7 +171,7 @@ impl GroupLiveness {
 
     /// Whether a follower should campaign if it has not heard from its leader for this long.
     pub(crate) fn is_election_due(&self, leader_silence: Duration) -> bool {
-        leader_silence > self.lease_duration + self.election_delay
+        leader_silence > self.leader_lease_duration + self.election_delay
     }
 
     /// Clears the time of the last combined heartbeat, and re-enables openraft's own timers.
@@ -179,11 +180,11 @@ impl GroupLiveness {
         self.raft.runtime_config().tick(true);
     }
 
-    /// If this follower has heard from its leader within `lease_duration`, returns a response that
+    /// If this follower has heard from its leader within `leader_lease_duration`, returns a response that
     /// denies a candidate's vote request. Otherwise returns `None`.
     pub(crate) fn deny_vote_during_leader_lease(&self) -> Option<VoteResponse<u64>> {
         self.time_since_leader_heartbeat()
-            .filter(|leader_silence| *leader_silence <= self.lease_duration)?;
+            .filter(|leader_silence| *leader_silence <= self.leader_lease_duration)?;
         let last_log_id = self.raft.data_metrics().borrow().last_log;
         let vote = (*self.network.persisted_vote.lock())?;
         Some(VoteResponse {
@@ -337,11 +338,14 @@ impl GroupLiveness {
             Some((*id, self.network.links.control_link(*id, replica).ok()?))
         });
         let links: PeerLinkList = links.collect();
-        let lacks_group_heartbeats = |link: &Link| {
+        let lacks_combined_heartbeats = |link: &Link| {
             link.current_connection()
                 .is_some_and(|connection| connection.max_feature_level < GROUP_HEARTBEATS_LEVEL)
         };
-        (!links.iter().any(|(_, link)| lacks_group_heartbeats(link))).then_some(links)
+        (!links
+            .iter()
+            .any(|(_, link)| lacks_combined_heartbeats(link)))
+        .then_some(links)
     }
 
     fn record_ack(&self, peer_id: u64, vote: Vote, sent_at: Instant) {
@@ -402,7 +406,7 @@ impl PeerLinks {
 
     /// Prepares every group's heartbeat, and collects them by peer id and address. The address is
     /// part of the key because groups may temporarily disagree on a member's address.
-    fn prepare_heartbeats_by_peer(
+    fn prepare_heartbeats_by_destination(
         &self,
     ) -> BTreeMap<(u64, HostPort), (Arc<Link>, Vec<GroupHeartbeat>)> {
         let liveness_states: Vec<Arc<GroupLiveness>> = self
@@ -494,7 +498,7 @@ pub(crate) async fn run_combined_heartbeats(links: Arc<PeerLinks>, timing: RaftT
     loop {
         ticker.tick().await;
         send_tasks.retain(|_, task| !task.is_finished());
-        for (destination, (link, heartbeats)) in links.prepare_heartbeats_by_peer() {
+        for (destination, (link, heartbeats)) in links.prepare_heartbeats_by_destination() {
             let (peer_id, links) = (destination.0, Arc::clone(&links));
             send_tasks.entry(destination).or_insert_with(|| {
                 tokio::spawn(async move {

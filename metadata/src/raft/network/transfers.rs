@@ -107,12 +107,12 @@ impl OutgoingTransfers {
         peer_id: u64,
         vote: Vote,
     ) -> Option<OutgoingTableCopy> {
-        let (_, copy) = self
+        let (_, table_copy) = self
             .interrupted_copies
             .lock()
             .as_mut()?
             .remove(&(group_id, peer_id))?;
-        (copy.vote == vote).then_some(copy)
+        (table_copy.vote == vote).then_some(table_copy)
     }
 
     /// Drops all interrupted table copies, which releases their views of the tables. No more are

@@ -88,14 +88,16 @@ pub(in crate::raft) async fn poll_peer_logs(
             .with_raft_state(|state| Arc::clone(state.membership_state.effective()))
             .await;
         let Ok(membership) = membership else { break };
-        let other_voter_ids = membership.voter_ids().filter(|voter| *voter != own_id);
+        let other_voter_ids = membership
+            .voter_ids()
+            .filter(|voter_id| *voter_id != own_id);
         let other_voters: Vec<(u64, Replica)> = other_voter_ids
-            .filter_map(|voter| Some((voter, membership.get_node(&voter)?.clone())))
+            .filter_map(|voter_id| Some((voter_id, membership.get_node(&voter_id)?.clone())))
             .collect();
-        let probes = other_voters.iter().map(|(voter_id, replica)| {
+        let poll_futures = other_voters.iter().map(|(voter_id, replica)| {
             fetch_last_log_id(&network, *voter_id, replica, poll_interval)
         });
-        let newest_log_id = join_all(probes).await.into_iter().max().flatten();
+        let newest_log_id = join_all(poll_futures).await.into_iter().max().flatten();
         {
             let mut positions = vote_guard.0.lock();
             (positions.newest_peer_log_id, positions.has_polled_peers) =
@@ -119,7 +121,7 @@ async fn fetch_last_log_id(
     replica: &Replica,
     timeout: Duration,
 ) -> Option<LogId> {
-    let probe = async {
+    let poll_future = async {
         let link = network.links.control_link(peer_id, replica).ok()?;
         let (connection, request) = (
             link.get_or_connect().await.ok()?,
@@ -138,5 +140,5 @@ async fn fetch_last_log_id(
             .ok()?
             .last_log_id
     };
-    tokio::time::timeout(timeout, probe).await.ok()?
+    tokio::time::timeout(timeout, poll_future).await.ok()?
 }

@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Rows per backfill command. Kept small, because client commands wait while a backfill command is
 /// being applied.
-const BATCH_ROWS: u32 = 512;
+const ROWS_PER_BATCH: u32 = 512;
 
 #[derive(Clone, Copy)]
 struct BackfillKind {
@@ -106,7 +106,7 @@ impl BackfillKind {
                 sequence: 0,
             },
             config_version: ConfigVersion(u64::MAX),
-            command: (self.make_command)(BATCH_ROWS),
+            command: (self.make_command)(ROWS_PER_BATCH),
         };
         let Ok(envelope_bytes) = postcard::to_stdvec(&envelope) else {
             return false;

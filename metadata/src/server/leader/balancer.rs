@@ -42,8 +42,8 @@ pub(in crate::server) async fn run_balancer(core: Arc<ReplicaCore>) {
             continue;
         }
         {
-            let heartbeats = core.cluster_state.heartbeats.lock();
-            let bytes_rebuilt = heartbeats
+            let node_heartbeats = core.cluster_state.node_heartbeats.lock();
+            let bytes_rebuilt = node_heartbeats
                 .iter()
                 .map(|(node_id, heartbeat)| (*node_id, heartbeat.repair.bytes_rebuilt));
             core.cluster_state
@@ -88,7 +88,7 @@ pub(in crate::server) async fn run_balancer(core: Arc<ReplicaCore>) {
 fn plan_step(map: &ClusterMap, rate_limits: RebalanceRate) -> Option<ClusterCommand> {
     let max_concurrent_moves = rate_limits.max_moving_slots.map_or_else(
         || map.default_max_concurrent_moves(),
-        |slot_limit| (slot_limit as usize).min(SLOT_MOVES_PER_STEP_MAX),
+        |max_moving_slots| (max_moving_slots as usize).min(SLOT_MOVES_PER_STEP_MAX),
     );
     if max_concurrent_moves == 0 || map.groups.is_empty() {
         return None;
@@ -138,11 +138,11 @@ mod tests {
             rack: "r".to_owned(),
             state,
         };
-        let make_disk = |id: u32, state| {
+        let make_disk = |disk_id: u32, state| {
             (
-                DiskId(id),
+                DiskId(disk_id),
                 Disk {
-                    node: NodeId(id),
+                    node: NodeId(disk_id),
                     weight: 1,
                     state,
                 },

@@ -70,7 +70,7 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
         ticker.tick().await;
         if !core.is_leader(0) {
             elected_at = None;
-            core.cluster_state.heartbeats.lock().clear();
+            core.cluster_state.node_heartbeats.lock().clear();
             core.cluster_state.lease_heartbeats.lock().clear();
             continue;
         }
@@ -79,11 +79,11 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
             continue;
         };
         let mut commands = {
-            let heartbeats = core.cluster_state.heartbeats.lock();
+            let node_heartbeats = core.cluster_state.node_heartbeats.lock();
             plan_node_and_disk_changes(
                 &view.map,
                 &HeartbeatObservations {
-                    heartbeats: &heartbeats,
+                    heartbeats: &node_heartbeats,
                     leadership_started_at,
                     now: Instant::now(),
                 },
@@ -127,7 +127,7 @@ struct HeartbeatObservations<'a> {
 }
 
 impl HeartbeatObservations<'_> {
-    fn silence_duration(&self, last_seen_at: Option<Instant>) -> Duration {
+    fn time_since(&self, last_seen_at: Option<Instant>) -> Duration {
         self.now
             .saturating_duration_since(last_seen_at.unwrap_or(self.leadership_started_at))
     }
@@ -140,8 +140,7 @@ fn plan_node_and_disk_changes(
 ) -> Vec<ClusterCommand> {
     let mut commands = Vec::new();
     // This check scans every placement group, so evaluate it lazily and at most once.
-    let enough_shards_in_service =
-        LazyCell::new(|| enough_shards_remain(map, observations.heartbeats));
+    let has_enough_shards = LazyCell::new(|| can_rebuild_all_shards(map, observations.heartbeats));
     // `map.nodes` and the heartbeats are both sorted by node id, so they can be joined in one pass.
     let mut heartbeats = observations.heartbeats.iter().peekable();
     for (&node, node_info) in &map.nodes {
@@ -154,8 +153,8 @@ fn plan_node_and_disk_changes(
             .map(|(_, last_heartbeat)| last_heartbeat);
         let last_serving_at = last_heartbeat.and_then(|heartbeat| heartbeat.last_serving_at);
         let (time_since_heartbeat, time_not_serving) = (
-            observations.silence_duration(last_heartbeat.map(|heartbeat| heartbeat.received_at)),
-            observations.silence_duration(last_serving_at),
+            observations.time_since(last_heartbeat.map(|heartbeat| heartbeat.received_at)),
+            observations.time_since(last_serving_at),
         );
         let reports_disk_status =
             last_heartbeat.is_some_and(|heartbeat| !heartbeat.offline_disks.is_empty());
@@ -177,9 +176,7 @@ fn plan_node_and_disk_changes(
             {
                 Some(NodeState::Up)
             }
-            NodeState::Down if is_past_out_timeout && *enough_shards_in_service => {
-                Some(NodeState::Out)
-            }
+            NodeState::Down if is_past_out_timeout && *has_enough_shards => Some(NodeState::Out),
             _ => None,
         };
         commands.extend(new_state.map(|state| ClusterCommand::SetNodeState { node, state }));
@@ -187,10 +184,8 @@ fn plan_node_and_disk_changes(
             .into_iter()
             .flat_map(|heartbeat| &heartbeat.poisoned_disks)
             .filter(|disk_id| {
-                let disk_info = map.disks.get(disk_id);
-                disk_info.is_some_and(|disk_info| {
-                    disk_info.node == node && disk_info.state != DiskState::Poisoned
-                })
+                let disk = map.disks.get(disk_id);
+                disk.is_some_and(|disk| disk.node == node && disk.state != DiskState::Poisoned)
             });
         commands
             .extend(poisoned_disks.map(|&disk_id| ClusterCommand::PoisonDisk { disk: disk_id }));
@@ -225,12 +220,17 @@ fn plan_lease_expiries(
     now: Instant,
     lease_timeout: Option<Duration>,
 ) -> Vec<ClusterCommand> {
-    last_heartbeat_by_lease.retain(|lease, _| leases.iter().any(|(id, _)| id == lease));
-    let is_expired = |lease: &LeaseId| {
-        let last_seen_at = *last_heartbeat_by_lease.entry(*lease).or_insert(now);
-        lease_timeout.is_some_and(|timeout| now.saturating_duration_since(last_seen_at) > timeout)
+    last_heartbeat_by_lease.retain(|lease_id, _| {
+        leases
+            .iter()
+            .any(|(active_lease_id, _)| active_lease_id == lease_id)
+    });
+    let is_expired = |lease_id: &LeaseId| {
+        let last_heartbeat_at = *last_heartbeat_by_lease.entry(*lease_id).or_insert(now);
+        lease_timeout
+            .is_some_and(|timeout| now.saturating_duration_since(last_heartbeat_at) > timeout)
     };
-    let lease_ids = leases.iter().map(|(lease, _)| *lease);
+    let lease_ids = leases.iter().map(|(lease_id, _)| *lease_id);
     lease_ids
         .filter(is_expired)
         .map(|lease| ClusterCommand::EndLease { lease })
@@ -242,7 +242,7 @@ fn plan_lease_expiries(
 ///
 /// A slot is one of a placement group's 14 shard positions. All slots are checked, because older
 /// stripes may use them all even if new stripes use fewer.
-fn enough_shards_remain(map: &ClusterMap, heartbeats: &BTreeMap<NodeId, LastHeartbeat>) -> bool {
+fn can_rebuild_all_shards(map: &ClusterMap, heartbeats: &BTreeMap<NodeId, LastHeartbeat>) -> bool {
     let serving_disks = serving_disks(map, heartbeats);
     // A slot that is being moved counts only if its new disk and all its source disks are serving.
     // Shards written since the move started are only on the new disk. Older shards may be on any of
@@ -250,7 +250,7 @@ fn enough_shards_remain(map: &ClusterMap, heartbeats: &BTreeMap<NodeId, LastHear
     let is_slot_available = |slot: &&Slot| {
         iter::once(&slot.disk)
             .chain(&slot.sources)
-            .all(|disk| serving_disks.contains(disk))
+            .all(|disk_id| serving_disks.contains(disk_id))
     };
     let available_shard_count = |placement_group: &PlacementGroup| {
         placement_group
@@ -350,8 +350,8 @@ mod tests {
             }
         }
 
-        fn receive_heartbeat(&mut self, node_id: u32, poisoned_disks: &[u32]) {
-            let poisoned_disks = poisoned_disks.iter().map(|id| DiskId(*id)).collect();
+        fn receive_heartbeat(&mut self, node_id: u32, poisoned_disk_ids: &[u32]) {
+            let poisoned_disks = poisoned_disk_ids.iter().map(|id| DiskId(*id)).collect();
             let (repair, gc) = (RepairProgress::default(), GcProgress::default());
             let scrub = ScrubProgress::default();
             let (received_at, last_serving_at, disk_statuses, offline_disks) =
@@ -387,15 +387,15 @@ mod tests {
             }
         }
 
-        /// Advances the clock while all nodes except `silent_nodes` send heartbeats.
-        fn advance_clock(&mut self, seconds: u64, silent_nodes: &[u32]) {
+        /// Advances the clock while all nodes except `silent_node_ids` send heartbeats.
+        fn advance_clock(&mut self, seconds: u64, silent_node_ids: &[u32]) {
             for _ in 0..seconds * 2 {
                 self.now += Duration::from_millis(500);
-                let node_ids: Vec<u32> = self.map.nodes.keys().map(|node| node.0).collect();
+                let node_ids: Vec<u32> = self.map.nodes.keys().map(|node_id| node_id.0).collect();
                 node_ids
                     .into_iter()
-                    .filter(|node| !silent_nodes.contains(node))
-                    .for_each(|node| self.receive_heartbeat(node, &[]));
+                    .filter(|node_id| !silent_node_ids.contains(node_id))
+                    .for_each(|node_id| self.receive_heartbeat(node_id, &[]));
                 self.detect_and_apply();
             }
         }
@@ -540,7 +540,7 @@ mod tests {
     }
 
     #[test]
-    fn offline_disk_is_not_a_repair_source() {
+    fn unhealthy_disk_is_not_a_repair_source() {
         let unhealthy_disk = DiskStatus {
             disk: DiskId(14),
             healthy: false,
@@ -557,7 +557,7 @@ mod tests {
             leader.advance_clock(10, &[1, 2, 3, 4]);
             let silent_since = leader.now;
             leader.now += Duration::from_secs(61);
-            (5..=14).for_each(|node| leader.receive_heartbeat(node, &[]));
+            (5..=14).for_each(|node_id| leader.receive_heartbeat(node_id, &[]));
             leader
                 .heartbeats
                 .get_mut(&NodeId(14))
@@ -578,7 +578,7 @@ mod tests {
         leader.advance_clock(10, &[1, 2, 3, 4]);
         (leader.leadership_started_at, leader.heartbeats) = (leader.now, BTreeMap::new());
         leader.now += Duration::from_secs(61);
-        (6..=14).for_each(|node| leader.receive_heartbeat(node, &[]));
+        (6..=14).for_each(|node_id| leader.receive_heartbeat(node_id, &[]));
         leader.detect_and_apply();
         assert_eq!(
             (
@@ -635,8 +635,8 @@ mod tests {
     #[test]
     fn new_leader_waits_for_discovery_before_marking_nodes_down() {
         let mut leader = MockLeader::new(14);
-        let all_nodes: Vec<u32> = (1..=14).collect();
-        leader.advance_clock(5, &all_nodes);
+        let all_node_ids: Vec<u32> = (1..=14).collect();
+        leader.advance_clock(5, &all_node_ids);
         assert_eq!(leader.count_in_state(NodeState::Up), 14);
         leader.advance_clock(2, &[5]);
         assert_eq!(

@@ -19,7 +19,7 @@ use tenfour_types::{CommandId, ConfigVersion, LeaseId, MetaGroupId};
 use tokio::task::JoinSet;
 
 /// Maximum wait before checking for fences again, after a failure or while idle.
-const RETRY_INTERVAL: Duration = Duration::from_millis(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 const FENCES_PER_BATCH_MAX: usize = 64;
 /// Timeout for committing one fence, after which it is retried.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -42,7 +42,11 @@ fn new_metadata_client(core: &ReplicaCore) -> Metadata {
     Metadata::unconnected(&MetadataClientOptions {
         cluster: core.hello.cluster,
         cluster_key: core.link_identity.cluster_key.clone(),
-        replica_addresses: core.peers.values().cloned().collect(),
+        replica_addresses: core
+            .configured_replica_addresses
+            .values()
+            .cloned()
+            .collect(),
         timeout: FENCE_TIMEOUT,
     })
 }
@@ -54,7 +58,7 @@ async fn run_fence_driver(core: Arc<ReplicaCore>, metadata: Metadata, group_id: 
         let made_progress =
             core.is_leader(0) && commit_pending_fences(&core, &metadata, group_id).await;
         if !made_progress {
-            let _ = tokio::time::timeout(RETRY_INTERVAL, applied_index_receiver.changed()).await;
+            let _ = tokio::time::timeout(POLL_INTERVAL, applied_index_receiver.changed()).await;
         }
     }
 }
@@ -85,19 +89,19 @@ async fn commit_pending_fences(
             },
             config_version: ConfigVersion(u64::MAX),
             command: IndexCommand::Fence {
-                number: fence_number,
+                fence_number,
                 fence,
             },
         };
         match metadata.commit(group, envelope).await {
             Ok(Ok(_)) => last_committed_fence_number = Some(fence_number),
             Ok(Err(rejection)) => {
-                tracing::error!(%group, number = fence_number, error = %rejection, "a metadata group rejected a change to the cluster map, leases, buckets or \
+                tracing::error!(group = %group, number = fence_number, error = %rejection, "a metadata group rejected a change to the cluster map, leases, buckets or \
                      users that was forwarded from group 0");
                 break;
             }
             Err(error) => {
-                tracing::warn!(%group, number = fence_number, %error, "failed to forward a change to the cluster map, leases, buckets or users from \
+                tracing::warn!(group = %group, number = fence_number, %error, "failed to forward a change to the cluster map, leases, buckets or users from \
                      group 0 to another metadata group; will retry");
                 break;
             }
@@ -110,7 +114,7 @@ async fn commit_pending_fences(
         id: None,
         command: ClusterCommand::FenceDone {
             group,
-            number: last_fence_number,
+            fence_number: last_fence_number,
         },
     };
     let Ok(envelope_bytes) = postcard::to_stdvec(&done_envelope) else {

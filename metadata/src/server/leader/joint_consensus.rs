@@ -100,9 +100,14 @@ mod tests {
 
     /// Starts removing the current leader, but stops after entering joint consensus. Returns the
     /// leader and the other replica.
-    async fn start_leader_removal([first, second]: [&MetadataServer; 2]) -> [&MetadataServer; 2] {
+    async fn start_leader_removal(
+        [first_replica, second_replica]: [&MetadataServer; 2],
+    ) -> [&MetadataServer; 2] {
         loop {
-            for [leader, other] in [[first, second], [second, first]] {
+            for [leader, other] in [
+                [first_replica, second_replica],
+                [second_replica, first_replica],
+            ] {
                 let raft = &leader.core.cluster_group().raft;
                 let is_ready = {
                     let metrics = raft.metrics();
@@ -146,14 +151,16 @@ mod tests {
     async fn interrupted_leader_removal_is_completed_and_reported() {
         let dir = tempfile::tempdir().unwrap();
         let replica_addresses = BTreeMap::from([(1, free_address()), (2, free_address())]);
-        let (first, second) = futures::join!(
+        let (first_replica, second_replica) = futures::join!(
             start_test_replica(1, &replica_addresses, dir.path()),
             start_test_replica(2, &replica_addresses, dir.path())
         );
-        let [removed_replica, remaining_replica] =
-            timeout(TIMEOUT, start_leader_removal([&first, &second]))
-                .await
-                .unwrap();
+        let [removed_replica, remaining_replica] = timeout(
+            TIMEOUT,
+            start_leader_removal([&first_replica, &second_replica]),
+        )
+        .await
+        .unwrap();
 
         // The change is not completed while an operator holds the membership lock.
         let guard = removed_replica.core.membership_locks[0].lock().await;
@@ -204,7 +211,7 @@ mod tests {
                     .commit_and_wait(envelope_bytes.clone().into())
                     .await;
                 if let Err(RequestError::NotLeader(leader_id_and_address)) = outcome {
-                    return leader_id_and_address.map(|(leader, _)| leader);
+                    return leader_id_and_address.map(|(leader_id, _)| leader_id);
                 }
             }
         };
@@ -220,6 +227,6 @@ mod tests {
             }
         };
         timeout(TIMEOUT, wait_for_step_down).await.unwrap();
-        futures::join!(first.shutdown(), second.shutdown());
+        futures::join!(first_replica.shutdown(), second_replica.shutdown());
     }
 }

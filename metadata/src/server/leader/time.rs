@@ -83,9 +83,9 @@ pub(in crate::server) async fn maintain_cluster_time(core: Arc<ReplicaCore>) {
         {
             continue;
         }
-        let majority_clock_ms = majority_time_ms(
+        let majority_clock_ms = compute_majority_clock_ms(
             &view.map,
-            &core.cluster_state.heartbeats.lock(),
+            &core.cluster_state.node_heartbeats.lock(),
             now,
             core.heartbeat_timeouts.down_timeout,
         );
@@ -150,15 +150,15 @@ fn is_time_needed(config: &Config) -> bool {
 /// Returns the latest time that a majority of the nodes' clocks have reached, in Unix milliseconds.
 /// A node whose last heartbeat is older than `max_heartbeat_age` counts as not having reached any
 /// time. Nodes that are marked out are ignored.
-fn majority_time_ms(
+fn compute_majority_clock_ms(
     map: &ClusterMap,
     heartbeats: &BTreeMap<NodeId, LastHeartbeat>,
     now: Instant,
     max_heartbeat_age: Duration,
 ) -> Option<u64> {
-    let estimated_clock_ms = |node: &NodeId| {
+    let estimated_clock_ms = |node_id: &NodeId| {
         let (clock_ms, reported_at) = heartbeats
-            .get(node)?
+            .get(node_id)?
             .clock_reading
             .filter(|(clock_ms, _)| *clock_ms >= CLOCK_VALID_FROM_MS)?;
         let reading_age = now.saturating_duration_since(reported_at);
@@ -170,7 +170,7 @@ fn majority_time_ms(
         .iter()
         .filter(|(_, node)| node.state != NodeState::Out);
     let mut clocks_ms: Vec<Option<u64>> = member_nodes
-        .map(|(node, _)| estimated_clock_ms(node))
+        .map(|(node_id, _)| estimated_clock_ms(node_id))
         .collect();
     clocks_ms.sort_unstable();
     let majority_count = clocks_ms.len() / 2 + 1;
@@ -267,13 +267,13 @@ mod tests {
     fn majority_time_of(clocks_ms: &[Option<u64>]) -> Option<u64> {
         let now = Instant::now() + secs(100);
         let (mut map, mut heartbeats) = (ClusterMap::default(), BTreeMap::new());
-        for (id, clock_ms) in (1..).map(NodeId).zip(clocks_ms) {
+        for (node_id, clock_ms) in (1..).map(NodeId).zip(clocks_ms) {
             let node = Node {
                 endpoints: Vec::new(),
                 rack: "r".to_owned(),
                 state: NodeState::Up,
             };
-            map.nodes.insert(id, node);
+            map.nodes.insert(node_id, node);
             let received_at = if clock_ms.is_some() {
                 now - secs(2)
             } else {
@@ -291,9 +291,9 @@ mod tests {
                 disk_metrics: Vec::new(),
                 clock_reading: Some((clock_ms.unwrap_or(NOON_MS), received_at)),
             };
-            heartbeats.insert(id, heartbeat);
+            heartbeats.insert(node_id, heartbeat);
         }
-        majority_time_ms(&map, &heartbeats, now, MAX_HEARTBEAT_AGE)
+        compute_majority_clock_ms(&map, &heartbeats, now, MAX_HEARTBEAT_AGE)
     }
 
     #[test]

@@ -22,7 +22,7 @@ use tenfour_metadata_client::client::{Metadata, MetadataClientOptions, MetadataE
 use tenfour_types::{LogLimiter, MetaGroupId, Scaled};
 use tokio::task::JoinSet;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const INCOMING_GROUP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between checks for groups that have moved away. It is short because a removed replica
 /// no longer hears from the group's leader, and so starts elections. Each election raises the
 /// replica's term. A high term would disrupt the group if it later moved back to this replica.
@@ -47,7 +47,7 @@ pub(in crate::server) async fn manage_hosted_groups(
 async fn start_incoming_groups(core: &ReplicaCore, factory: &GroupFactory) {
     let mut log_limiter = LogLimiter::default();
     loop {
-        tokio::time::sleep(POLL_INTERVAL.scaled()).await;
+        tokio::time::sleep(INCOMING_GROUP_POLL_INTERVAL.scaled()).await;
         let requested_groups = core.groups.startable_groups();
         let Some(view) = core
             .cluster_state
@@ -81,7 +81,11 @@ async fn remove_departed_groups(core: &Arc<ReplicaCore>, factory: &Arc<GroupFact
     let metadata = Metadata::unconnected(&MetadataClientOptions {
         cluster: core.hello.cluster,
         cluster_key: core.link_identity.cluster_key.clone(),
-        replica_addresses: core.peers.values().cloned().collect(),
+        replica_addresses: core
+            .configured_replica_addresses
+            .values()
+            .cloned()
+            .collect(),
         timeout: QUERY_TIMEOUT,
     });
     // Resume removals that a restart interrupted.
@@ -120,13 +124,13 @@ async fn remove_departed_groups(core: &Arc<ReplicaCore>, factory: &Arc<GroupFact
         };
         for group in core.groups.iter().filter(is_hosted_elsewhere) {
             // If the leader does not respond, keep the group and retry later.
-            if let Ok(Some(membership_index)) = leave_if_not_member(core, &metadata, &group).await {
+            if let Ok(Some(departure_index)) = leave_if_not_member(core, &metadata, &group).await {
                 let (group_id, core, factory) = (group.id, Arc::clone(core), Arc::clone(factory));
                 removal_tasks.spawn(stop_and_delete_group(
                     core,
                     factory,
                     group_id,
-                    Some((group, membership_index)),
+                    Some((group, departure_index)),
                 ));
             }
         }
@@ -150,7 +154,7 @@ async fn start_empty_group(
     };
     let started_group = factory.start_empty(group).await?;
     tracing::info!(%group, "started copying a metadata group that is moving to this replica");
-    core.groups.add(started_group);
+    core.groups.register(started_group);
     Ok(())
 }
 
@@ -164,22 +168,22 @@ async fn leave_if_not_member(
     metadata: &Metadata,
     group: &RaftGroup,
 ) -> Result<Option<u64>, MetadataError> {
-    if membership_index_if_removed(core, metadata, group.id)
+    if query_departure_index(core, metadata, group.id)
         .await?
         .is_none()
     {
         return Ok(None);
     }
     group.set_paused(true);
-    let removal_index_result = membership_index_if_removed(core, metadata, group.id).await;
-    match removal_index_result {
-        Ok(Some(_)) => core.groups.remove(group.id.0),
+    let departure_index_result = query_departure_index(core, metadata, group.id).await;
+    match departure_index_result {
+        Ok(Some(_)) => core.groups.mark_departed(group.id.0),
         _ => group.set_paused(false),
     }
-    removal_index_result
+    departure_index_result
 }
 
-async fn membership_index_if_removed(
+async fn query_departure_index(
     core: &ReplicaCore,
     metadata: &Metadata,
     group_id: MetaGroupId,
@@ -198,8 +202,8 @@ async fn stop_and_delete_group(
     group_id: MetaGroupId,
     departed_group: Option<(Arc<RaftGroup>, u64)>,
 ) {
-    let membership_index_result = match departed_group {
-        Some((group, membership_index)) => {
+    let departure_index_result = match departed_group {
+        Some((group, departure_index)) => {
             group.stop().await;
             let tables = group.state_machine.tables();
             drop(group);
@@ -207,12 +211,12 @@ async fn stop_and_delete_group(
                 tokio::time::sleep(TABLES_IN_USE_POLL_INTERVAL).await;
             }
             let _ = tokio::task::spawn_blocking(move || drop(tables)).await;
-            Ok(membership_index)
+            Ok(departure_index)
         }
         None => factory.departure_index(group_id),
     };
-    let removal_result = match membership_index_result {
-        Ok(membership_index) => factory.remove_group(group_id, membership_index).await,
+    let removal_result = match departure_index_result {
+        Ok(departure_index) => factory.remove_group(group_id, departure_index).await,
         Err(error) => Err(error),
     };
     match removal_result {

@@ -36,7 +36,11 @@ pub(in crate::server) async fn run_mover(core: Arc<ReplicaCore>) {
     let metadata = Metadata::unconnected(&MetadataClientOptions {
         cluster: core.hello.cluster,
         cluster_key: core.link_identity.cluster_key.clone(),
-        replica_addresses: core.peers.values().cloned().collect(),
+        replica_addresses: core
+            .configured_replica_addresses
+            .values()
+            .cloned()
+            .collect(),
         timeout: QUERY_TIMEOUT,
     });
     let (mut last_refresh_at, mut idle_since, mut log_limiter) =
@@ -286,19 +290,19 @@ async fn start_move_if_unbalanced(
                 && !group_status.voters.is_empty()
         })
     };
-    let ready_replicas = status
+    let caught_up_replicas = status
         .replicas
         .iter()
         .filter(|(_, replica)| has_caught_up_with_group_0(&replica.groups));
     let is_eligible = |id: &u64| {
         core.member(*id).is_some() && !stalled_moves.should_avoid_destination(*id, Instant::now())
     };
-    let eligible_replicas: BTreeSet<u64> = ready_replicas
+    let eligible_replica_ids: BTreeSet<u64> = caught_up_replicas
         .map(|(_, replica)| replica.replica_id)
         .filter(is_eligible)
         .collect();
     if let Some((group, source_replica, destination_replica)) =
-        plan::next_move(&locations.groups, &eligible_replicas)
+        plan::next_move(&locations.groups, &eligible_replica_ids)
     {
         commit_ignoring_errors(
             core,

@@ -36,11 +36,11 @@ pub(super) fn next_step(members: &ConfirmedMembers, group_move: &GroupMove) -> M
 }
 
 /// Returns the next move as (group, source replica, destination replica). Both replicas are in
-/// `eligible_replicas`. A move is planned only if the source hosts at least two more groups than
+/// `eligible_replica_ids`. A move is planned only if the source hosts at least two more groups than
 /// the destination. Among the groups that can move, picks the one with the highest id.
 pub(super) fn next_move(
     group_locations: &BTreeMap<MetaGroupId, GroupLocation>,
-    eligible_replicas: &BTreeSet<u64>,
+    eligible_replica_ids: &BTreeSet<u64>,
 ) -> Option<(MetaGroupId, u64, u64)> {
     let hosted_group_count = |replica_id: u64| {
         group_locations
@@ -48,7 +48,7 @@ pub(super) fn next_move(
             .filter(|location| location.voter_ids.contains(&replica_id))
             .count()
     };
-    let mut replicas_by_load: Vec<(usize, u64)> = eligible_replicas
+    let mut replicas_by_load: Vec<(usize, u64)> = eligible_replica_ids
         .iter()
         .map(|replica_id| (hosted_group_count(*replica_id), *replica_id))
         .collect();
@@ -235,12 +235,14 @@ mod tests {
             let recorded_locations = load_locations(&simulation.cluster_table)
                 .unwrap()
                 .unwrap_or_default();
-            let recorded_replicas = recorded_locations
+            let recorded_voter_ids = recorded_locations
                 .groups
                 .get(&MetaGroupId(1))
                 .map(|location| &location.voter_ids);
             assert!(
-                recorded_replicas.is_none_or(|recorded_replicas| *recorded_replicas == simulation.members.voters),
+                recorded_voter_ids.is_none_or(
+                    |recorded_voter_ids| *recorded_voter_ids == simulation.members.voters
+                ),
                 "seed {seed}"
             );
         }
@@ -324,8 +326,8 @@ mod tests {
                 .collect();
             let mut move_count = 0;
             while let Some((group_id, from, to)) = next_move(&group_locations, &replica_ids) {
-                let replicas = &mut group_locations.get_mut(&group_id).unwrap().voter_ids;
-                assert!(replicas.remove(&from) && replicas.insert(to));
+                let voter_ids = &mut group_locations.get_mut(&group_id).unwrap().voter_ids;
+                assert!(voter_ids.remove(&from) && voter_ids.insert(to));
                 move_count += 1;
                 assert!(
                     move_count <= 3 * usize::from(total_group_count),

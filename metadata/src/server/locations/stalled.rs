@@ -115,12 +115,16 @@ mod tests {
             stalled_moves.record_step_and_check_abort(&move_to(4), &rejected_step(), aborted_at),
             "the abort is requested again, since group 0 may not have committed it"
         );
-        let aborted_move = GroupMove {
+        let cancelled_move = GroupMove {
             is_cancelled: true,
             ..move_to(4)
         };
         assert!(
-            !stalled_moves.record_step_and_check_abort(&aborted_move, &rejected_step(), aborted_at),
+            !stalled_moves.record_step_and_check_abort(
+                &cancelled_move,
+                &rejected_step(),
+                aborted_at
+            ),
             "a rollback is never aborted"
         );
         // An operator requests the same move again.

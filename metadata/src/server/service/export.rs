@@ -20,7 +20,7 @@ use crate::raft::{GroupTables, RequestError};
 use crate::raft_types::SnapshotStream;
 use crate::server::ReplicaCore;
 use crate::server::service::request::InboundRequest;
-use crate::state::{cluster_overview, last_fence};
+use crate::state::{cluster_overview, load_last_fence_number};
 use crate::table::{TableError, write_increment};
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -101,15 +101,15 @@ async fn start_export_on_leader(request: InboundRequest) {
     let state_machine = raft_group.state_machine.clone();
     let freeze_task = tokio::task::spawn_blocking(move || {
         let (table, applied_index) = state_machine.freeze()?;
-        let fence_number = if group_id == 0 {
+        let last_fence_number = if group_id == 0 {
             cluster_overview(&*table)?.last_fence_number
         } else {
-            last_fence(&*table)?
+            load_last_fence_number(&*table)?
         };
         Ok::<_, TableError>((
             SnapshotStream::from_frozen_table(table),
             applied_index,
-            fence_number,
+            last_fence_number,
         ))
     });
     match freeze_task.await {
@@ -149,12 +149,12 @@ async fn start_export_with_options(request: InboundRequest, options: ExportOptio
             return Err(TableError::Damaged(reason));
         }
         let (table, applied_index) = state_machine.freeze()?;
-        let fence_number = last_fence(&*table)?;
+        let last_fence_number = load_last_fence_number(&*table)?;
         let Some(base_log_index) = options.since_log_index else {
             return Ok(Some((
                 SnapshotStream::from_frozen_table(table),
                 applied_index,
-                fence_number,
+                last_fence_number,
             )));
         };
         let changed_keys = match &*state_machine.tables() {
@@ -166,7 +166,7 @@ async fn start_export_with_options(request: InboundRequest, options: ExportOptio
                 write_increment(&*table, &changed_keys, out).map(drop)
             })
         });
-        Ok::<_, TableError>(stream.map(|stream| (stream, applied_index, fence_number)))
+        Ok::<_, TableError>(stream.map(|stream| (stream, applied_index, last_fence_number)))
     });
     match freeze_task.await {
         Ok(Ok(Some(snapshot))) => register_and_serve_export(request, snapshot).await,
@@ -179,7 +179,7 @@ async fn start_export_with_options(request: InboundRequest, options: ExportOptio
 /// Responds with the export's id, applied index and last fence number, then serves its chunks.
 async fn register_and_serve_export(
     request: InboundRequest,
-    (mut stream, applied_index, fence_number): (SnapshotStream, u64, u64),
+    (mut stream, applied_index, last_fence_number): (SnapshotStream, u64, u64),
 ) {
     let core = Arc::clone(&request.core);
     let (chunk_request_tx, mut chunk_request_rx) = mpsc::channel(1);
@@ -191,7 +191,7 @@ async fn register_and_serve_export(
     request.respond(&ExportStarted {
         export_id,
         applied_index,
-        last_fence_number: fence_number,
+        last_fence_number,
     });
     drop(request);
     while let Ok(Some(chunk_request)) =

@@ -45,12 +45,12 @@ pub(super) async fn serve_join_request(
     session: Session,
     token_id: u64,
 ) -> Result<(), ConnectionError> {
-    let (outbox, mut frame_reader) = ConnectionKeys::derive_unconditionally(session, &mut stream)
+    let (outbox, mut frame_reader) = ConnectionKeys::force_encryption(session, &mut stream)
         .await?
         .split_stream(stream);
     let join_exchange = async {
-        let request = frame_reader.next().await?;
-        let request = request
+        let first_frame = frame_reader.next().await?;
+        let request = first_frame
             .filter(|frame| frame.kind == FrameKind::Join)
             .ok_or(ConnectionError::NotAJoinRequest)?;
         match build_join_response(core, token_id, request.body.to_vec()).await {

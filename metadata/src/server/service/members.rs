@@ -33,7 +33,7 @@ const PENDING_CHANGE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
 const CONFIRM_LEADERSHIP_TIMEOUT: Duration = Duration::from_millis(1500);
 
-type ChangeError = RaftError<u64, ClientWriteError<u64, Replica>>;
+type MembershipChangeError = RaftError<u64, ClientWriteError<u64, Replica>>;
 
 fn members_with_addresses(group: &RaftGroup) -> Vec<(u64, String)> {
     let metrics = group.raft.metrics();
@@ -65,7 +65,7 @@ fn current_voter_sets(group: &RaftGroup) -> Vec<BTreeSet<u64>> {
         .clone()
 }
 
-/// Returns the voters that result from adding `added_voter` and removing `removed_ids`.
+/// Returns the voters that result from adding `added_voter_id` and removing `removed_ids`.
 ///
 /// If an interrupted change left two voter sets, the result is normally based on the new set. A
 /// rollback is based on the old set instead, so that the replica that was being replaced stays a
@@ -73,13 +73,13 @@ fn current_voter_sets(group: &RaftGroup) -> Vec<BTreeSet<u64>> {
 /// change was adding.
 fn voters_after_change(
     voter_sets: &[BTreeSet<u64>],
-    added_voter: Option<u64>,
+    added_voter_id: Option<u64>,
     removed_ids: &BTreeSet<u64>,
 ) -> BTreeSet<u64> {
     let (Some(old_voters), Some(new_voters)) = (voter_sets.first(), voter_sets.last()) else {
-        return added_voter.into_iter().collect();
+        return added_voter_id.into_iter().collect();
     };
-    let is_rollback = added_voter.is_none()
+    let is_rollback = added_voter_id.is_none()
         && removed_ids
             .iter()
             .any(|id| new_voters.contains(id) && !old_voters.contains(id));
@@ -87,7 +87,7 @@ fn voters_after_change(
     base_voters
         .difference(removed_ids)
         .copied()
-        .chain(added_voter)
+        .chain(added_voter_id)
         .collect()
 }
 
@@ -157,13 +157,13 @@ async fn read_confirmed_members(group: &RaftGroup) -> Result<Option<ConfirmedMem
         // Query openraft's core task directly, because its metrics may lag behind the entries
         // already sent to followers. A stale result is dangerous: a replica that is reported as a
         // non-member deletes its data.
-        let effective_membership = group.raft.with_raft_state(|state| {
+        let membership_query = group.raft.with_raft_state(|state| {
             let membership_state = &state.membership_state;
             let is_committed =
                 membership_state.committed().log_id() == membership_state.effective().log_id();
             is_committed.then(|| Arc::clone(membership_state.effective()))
         });
-        effective_membership.await.map_err(drop)
+        membership_query.await.map_err(drop)
     };
     let Some(effective_membership) = tokio::time::timeout(
         CONFIRM_LEADERSHIP_TIMEOUT.scaled(),
@@ -201,7 +201,7 @@ async fn apply_membership_change(
             let learner = validate_new_member(core, group, id, &address).await?;
             add_learner_and_wait(group, id, learner).await
         }
-        MembersRequest::SetVoters(voters) => set_voters_without_learners(core, group, voters).await,
+        MembersRequest::SetVoters(voters) => set_voters_remove_learners(core, group, voters).await,
         MembersRequest::ChangeVoters {
             added_voter,
             removed_replica: removed_id,
@@ -259,10 +259,10 @@ async fn validate_new_member(
 /// Retries `attempt_change` while openraft rejects it because an earlier membership change is
 /// uncommitted. The earlier change may come from another operator, or from the previous leader's
 /// log.
-async fn retry_while_change_pending<T, F: Future<Output = Result<T, ChangeError>>>(
+async fn retry_while_change_pending<T, F: Future<Output = Result<T, MembershipChangeError>>>(
     group: &RaftGroup,
     attempt_change: impl Fn() -> F,
-) -> Result<(), ChangeError> {
+) -> Result<(), MembershipChangeError> {
     let deadline = Instant::now() + PENDING_CHANGE_TIMEOUT.scaled();
     loop {
         match attempt_change().await {
@@ -279,7 +279,7 @@ async fn retry_while_change_pending<T, F: Future<Output = Result<T, ChangeError>
 async fn change_members(
     group: &RaftGroup,
     change: impl Into<ChangeMembers<u64, Replica>>,
-) -> Result<(), ChangeError> {
+) -> Result<(), MembershipChangeError> {
     let change = change.into();
     retry_while_change_pending(group, || {
         group.raft.change_membership(change.clone(), false)
@@ -287,11 +287,11 @@ async fn change_members(
     .await
 }
 
-async fn set_voters_without_learners(
+async fn set_voters_remove_learners(
     core: &ReplicaCore,
     group: &RaftGroup,
     voter_ids: BTreeSet<u64>,
-) -> Result<(), ChangeError> {
+) -> Result<(), MembershipChangeError> {
     let _guard = lock_membership(core, group).await;
     change_members(group, voter_ids).await?;
     let learner_ids = group
@@ -308,22 +308,22 @@ async fn set_voters_without_learners(
 async fn change_voters(
     core: &ReplicaCore,
     group: &RaftGroup,
-    added_voter: Option<u64>,
+    added_voter_id: Option<u64>,
     removed_ids: BTreeSet<u64>,
-) -> Result<(), ChangeError> {
+) -> Result<(), MembershipChangeError> {
     let _guard = lock_membership(core, group).await;
-    change_voters_locked(group, added_voter, removed_ids).await
+    change_voters_locked(group, added_voter_id, removed_ids).await
 }
 
 /// Applies a voter change. The caller must hold the membership lock.
 async fn change_voters_locked(
     group: &RaftGroup,
-    added_voter: Option<u64>,
+    added_voter_id: Option<u64>,
     removed_ids: BTreeSet<u64>,
-) -> Result<(), ChangeError> {
+) -> Result<(), MembershipChangeError> {
     change_members(
         group,
-        voters_after_change(&current_voter_sets(group), added_voter, &removed_ids),
+        voters_after_change(&current_voter_sets(group), added_voter_id, &removed_ids),
     )
     .await?;
     remove_learners(group, removed_ids).await
@@ -348,7 +348,7 @@ async fn lock_membership<'a>(
 async fn remove_learners(
     group: &RaftGroup,
     mut removed_ids: BTreeSet<u64>,
-) -> Result<(), ChangeError> {
+) -> Result<(), MembershipChangeError> {
     removed_ids.retain(|id| group.member(*id).is_some());
     if removed_ids.is_empty() {
         return Ok(());
@@ -367,7 +367,7 @@ async fn apply_replacement(
     group: &RaftGroup,
     new_replica_id: u64,
     replacement: MemberReplacement,
-) -> Result<(), ChangeError> {
+) -> Result<(), MembershipChangeError> {
     add_learner_and_wait(group, new_replica_id, replacement.new_replica.clone()).await?;
     if group
         .member(new_replica_id)
@@ -417,7 +417,7 @@ async fn add_learner_and_wait(
     group: &RaftGroup,
     learner_id: u64,
     learner: Replica,
-) -> Result<(), ChangeError> {
+) -> Result<(), MembershipChangeError> {
     let max_lag_entries = group.raft.config().replication_lag_threshold;
     loop {
         if !is_leader(group) || group.member(learner_id).as_ref() != Some(&learner) {
@@ -452,7 +452,7 @@ async fn add_learner_and_wait(
             .metrics(should_stop_waiting, "the learner has caught up")
             .await;
         if wait_result
-            .map_err(|_| ChangeError::Fatal(Fatal::Stopped))?
+            .map_err(|_| MembershipChangeError::Fatal(Fatal::Stopped))?
             .replication
             .is_some()
         {
@@ -522,7 +522,7 @@ async fn find_replacement(
     group: &RaftGroup,
     new_replica_id: u64,
 ) -> Result<Option<MemberReplacement>, MemberError> {
-    let member_greetings = find_members_answering_as(core, group, new_replica_id).await;
+    let member_greetings = find_members_responding_as(core, group, new_replica_id).await;
     let is_object_group = group.id != MetaGroupId(0);
     let incarnation_in_group_zero = core.member(new_replica_id).map(|member| member.incarnation);
     if is_object_group && incarnation_in_group_zero.is_none() {
@@ -534,18 +534,18 @@ async fn find_replacement(
     let is_admitted = |greeting: &PeerGreeting| {
         incarnation_in_group_zero.is_none_or(|incarnation| incarnation == greeting.incarnation)
     };
-    let greetings_at_other_members = || {
+    let greetings_from_other_addresses = || {
         member_greetings
             .iter()
             .filter(|(member_id, ..)| *member_id != new_replica_id)
     };
     let Some((_, lost_member, new_replica_greeting)) =
-        greetings_at_other_members().find(|(.., greeting)| is_admitted(greeting))
+        greetings_from_other_addresses().find(|(.., greeting)| is_admitted(greeting))
     else {
         let greeting_at_own_address = member_greetings
             .iter()
             .find(|(member_id, _, greeting)| *member_id == new_replica_id && is_admitted(greeting));
-        return if greetings_at_other_members().next().is_some() {
+        return if greetings_from_other_addresses().next().is_some() {
             Err(MemberError::IdInUse(new_replica_id))
         } else if (is_object_group && allows_partial_group_hosting(core))
             || current_voter_sets(group)
@@ -572,17 +572,17 @@ async fn find_replacement(
     if incarnation_in_group_zero.is_none() && already_lists_itself_as_member {
         return Err(MemberError::Removed(new_replica_id));
     }
-    let replica = Replica {
+    let new_replica = Replica {
         address: lost_member.address.clone(),
         incarnation: new_replica_greeting.incarnation,
     };
-    let same_incarnation_greetings = greetings_at_other_members()
+    let same_incarnation_greetings = greetings_from_other_addresses()
         .filter(|(.., greeting)| greeting.incarnation == new_replica_greeting.incarnation);
     let lost_member_ids = same_incarnation_greetings
         .map(|(member_id, ..)| *member_id)
         .collect();
     Ok(Some(MemberReplacement {
-        new_replica: replica,
+        new_replica,
         lost_member_ids,
     }))
 }
@@ -590,7 +590,7 @@ async fn find_replacement(
 /// Asks the process at each member's address to identify itself with a greeting. Also asks at the
 /// address that group 0 has recorded for `replica_id`. Returns the members at whose address replica
 /// `replica_id` responded, each with that greeting.
-async fn find_members_answering_as(
+async fn find_members_responding_as(
     core: &ReplicaCore,
     group: &RaftGroup,
     replica_id: u64,
@@ -776,7 +776,7 @@ mod tests {
         let core = &server_1.core;
         let (cluster_id, cluster_key) =
             (core.hello.cluster, core.link_identity.cluster_key.clone());
-        let config = MetadataClientOptions::new(
+        let client_options = MetadataClientOptions::new(
             cluster_id,
             cluster_key,
             replica_addresses.values().copied().collect(),
@@ -784,8 +784,8 @@ mod tests {
         // `stale_client` caches its list of groups before the split, so it does not know the new
         // group.
         let (stale_client, up_to_date_client) = (
-            Metadata::unconnected(&config),
-            Metadata::unconnected(&config),
+            Metadata::unconnected(&client_options),
+            Metadata::unconnected(&client_options),
         );
         let scenario = async {
             while stale_client.refresh_config().await.is_err()

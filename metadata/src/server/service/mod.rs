@@ -217,7 +217,7 @@ impl InboundConnection {
             .core
             .cluster_state
             .feature_levels
-            .reject_if_too_old(self.peer_max_feature_level)
+            .error_if_too_old(self.peer_max_feature_level)
         {
             return self.reject(request_id, group_id, &reason);
         }
@@ -277,7 +277,7 @@ impl InboundConnection {
             FrameKind::Initialise if is_from_peer => {
                 self.spawn_handler(
                     frame,
-                    |request| async move { peers::handle_initialise(&request).await },
+                    |request| async move { peers::handle_initialize_request(&request).await },
                 );
             }
             FrameKind::Identify => {
@@ -388,7 +388,10 @@ impl InboundConnection {
                 clock_ms,
                 disk_metrics,
             } = heartbeat;
-            let (now, mut heartbeats) = (Instant::now(), self.core.cluster_state.heartbeats.lock());
+            let (now, mut heartbeats) = (
+                Instant::now(),
+                self.core.cluster_state.node_heartbeats.lock(),
+            );
             let last_serving_at = if is_opening {
                 heartbeats
                     .get(&node)
@@ -463,7 +466,7 @@ async fn handle_cluster_command(request: &InboundRequest) {
         };
         return request.respond(&ClusterReply::Err(rejection));
     }
-    let node_coming_up = match command {
+    let node_to_mark_up = match command {
         Some(
             ClusterCommand::RegisterNode { node, .. }
             | ClusterCommand::SetNodeState {
@@ -476,7 +479,7 @@ async fn handle_cluster_command(request: &InboundRequest) {
     // Reset the node's heartbeat timer before the commit, so that the failure detector cannot mark
     // the node down right after the commit. Reset the timer again afterwards, since the commit may
     // be slow.
-    reset_heartbeat_timer(&request.core, node_coming_up);
+    reset_heartbeat_timer(&request.core, node_to_mark_up);
     match request
         .core
         .cluster_group()
@@ -484,7 +487,7 @@ async fn handle_cluster_command(request: &InboundRequest) {
         .await
     {
         Ok(CommandReply::Cluster(reply, fence_number)) => {
-            reset_heartbeat_timer(&request.core, node_coming_up);
+            reset_heartbeat_timer(&request.core, node_to_mark_up);
             let mut versions_receiver = request.core.cluster_state.subscribe_versions();
             let fence_completion = versions_receiver.wait_for(|versions| {
                 fence_number == 0 || versions.last_completed_fence_number >= fence_number
@@ -507,7 +510,7 @@ fn reset_heartbeat_timer(core: &ReplicaCore, node: Option<NodeId>) {
     if let Some(node) = node
         && core.is_leader(0)
     {
-        let (now, mut heartbeats) = (Instant::now(), core.cluster_state.heartbeats.lock());
+        let (now, mut heartbeats) = (Instant::now(), core.cluster_state.node_heartbeats.lock());
         let empty_heartbeat = || LastHeartbeat {
             received_at: now,
             last_serving_at: None,

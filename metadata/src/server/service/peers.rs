@@ -87,7 +87,7 @@ pub(in crate::server) struct IncomingSnapshots {
     /// Disk space used by all incoming snapshots.
     total_bytes: Arc<AtomicU64>,
     /// When each group's snapshot last failed for lack of space.
-    disk_full_at: parking_lot::Mutex<BTreeMap<u16, Instant>>,
+    disk_full_at_by_group: parking_lot::Mutex<BTreeMap<u16, Instant>>,
 }
 
 impl IncomingSnapshots {
@@ -96,7 +96,7 @@ impl IncomingSnapshots {
         Self {
             slots,
             total_bytes: Arc::default(),
-            disk_full_at: parking_lot::Mutex::default(),
+            disk_full_at_by_group: parking_lot::Mutex::default(),
         }
     }
 
@@ -109,7 +109,7 @@ impl IncomingSnapshots {
     }
 
     /// Deletes abandoned snapshots to free their disk space.
-    pub(in crate::server) fn drop_expired(&self, now: Instant) {
+    pub(in crate::server) fn delete_expired(&self, now: Instant) {
         // Skip locked slots: their snapshots are being written or installed.
         for mut slot in self.slots.iter().filter_map(|slot| slot.try_lock().ok()) {
             let is_expired = |incoming_snapshot: &mut IncomingSnapshot| {
@@ -176,7 +176,11 @@ async fn handle_snapshot_request(request: &InboundRequest) -> io::Result<()> {
                     "rejected a snapshot: its sender is no longer the leader of the metadata group",
                 ));
             }
-            let disk_full_at = snapshots.disk_full_at.lock().get(&group_id).copied();
+            let disk_full_at = snapshots
+                .disk_full_at_by_group
+                .lock()
+                .get(&group_id)
+                .copied();
             if disk_full_at
                 .is_some_and(|failed_at| failed_at.elapsed() < DISK_FULL_BACKOFF.scaled())
             {
@@ -223,7 +227,7 @@ async fn handle_snapshot_request(request: &InboundRequest) -> io::Result<()> {
                 .is_err_and(|error| error.kind() == ErrorKind::StorageFull)
             {
                 snapshots
-                    .disk_full_at
+                    .disk_full_at_by_group
                     .lock()
                     .insert(group_id, Instant::now());
                 tracing::warn!(
@@ -273,7 +277,7 @@ async fn handle_snapshot_request(request: &InboundRequest) -> io::Result<()> {
 
 /// Initializes a group at the request of a peer that is bootstrapping the cluster. This replica
 /// becomes the group's first leader.
-pub(in crate::server) async fn handle_initialise(request: &InboundRequest) {
+pub(in crate::server) async fn handle_initialize_request(request: &InboundRequest) {
     let Some(members) = request.frame.decode::<BTreeMap<u64, Replica>>() else {
         return request.reject("failed to decode the list of initial members");
     };
@@ -283,7 +287,7 @@ pub(in crate::server) async fn handle_initialise(request: &InboundRequest) {
     }
     match request
         .core
-        .initialise_group(request.frame.group_id, members)
+        .initialize_group(request.frame.group_id, members)
         .await
     {
         Ok(()) => request.respond(&()),
@@ -326,7 +330,7 @@ mod tests {
                     let group = server.core.hosted_group(1).unwrap();
                     let is_follower = group
                         .leader_id()
-                        .is_some_and(|leader| leader != server.core.id);
+                        .is_some_and(|leader_id| leader_id != server.core.id);
                     let last_message_at = group
                         .raft
                         .with_raft_state(RaftState::vote_last_modified)
@@ -437,10 +441,10 @@ mod tests {
                 last_activity_at,
             });
         }
-        snapshots.drop_expired(last_activity_at + SNAPSHOT_IDLE_TIMEOUT.scaled());
+        snapshots.delete_expired(last_activity_at + SNAPSHOT_IDLE_TIMEOUT.scaled());
         let locked_slot = snapshots.slots[0].lock().await;
         assert!(locked_slot.is_some() && snapshots.slots[1].lock().await.is_some());
-        snapshots.drop_expired(last_activity_at + 2 * SNAPSHOT_IDLE_TIMEOUT.scaled());
+        snapshots.delete_expired(last_activity_at + 2 * SNAPSHOT_IDLE_TIMEOUT.scaled());
         assert!(locked_slot.is_some(), "a locked slot may be in use");
         assert!(snapshots.slots[1].lock().await.is_none());
     }
@@ -510,7 +514,7 @@ mod tests {
             "an immediate retry is rejected"
         );
         drop(other_reservation);
-        snapshots.disk_full_at.lock().clear();
+        snapshots.disk_full_at_by_group.lock().clear();
         assert_eq!(send_first_chunk(&connection).await, Ok(FrameKind::Success));
         server.shutdown().await;
     }

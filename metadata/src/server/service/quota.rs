@@ -45,7 +45,7 @@ pub(in crate::server) fn would_exceed_config_size_limit(
 /// disabled.
 fn fits_within_limit(config: &Config, command: &ClusterCommand) -> bool {
     let mut added_bytes = 0;
-    let (new_bucket, new_user) = match command {
+    let (new_bucket_name, new_user) = match command {
         ClusterCommand::CreateBucket { name, .. } if !config.buckets.contains_key(name) => {
             (Some(name), None)
         }
@@ -103,7 +103,7 @@ fn fits_within_limit(config: &Config, command: &ClusterCommand) -> bool {
         .map(|user| user.access_key.len())
         .max()
         .unwrap_or(0);
-    let bucket_names = config.buckets.keys().chain(new_bucket);
+    let bucket_names = config.buckets.keys().chain(new_bucket_name);
     let total_bucket_bytes: usize = bucket_names
         .map(|name| 2 * name.as_str().len() + max_owner_key_bytes + FIXED_FIELDS_BYTES)
         .sum();
@@ -190,7 +190,7 @@ mod tests {
     fn create_bucket_command(name: &BucketName) -> ClusterCommand {
         ClusterCommand::CreateBucket {
             name: name.clone(),
-            owner: "a".to_owned(),
+            owner_access_key: "a".to_owned(),
             created_ms: u64::MAX,
         }
     }

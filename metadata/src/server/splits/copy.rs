@@ -12,7 +12,7 @@ use super::FREE_BYTES_MIN;
 use super::factory::{GroupFactory, remove_dir_if_exists};
 use crate::raft::{GroupTables, StateMachine, last_applied_log_id, tables_dir};
 use crate::raft_types::{LogId, SnapshotStream};
-use crate::state::{convert_to_child_tables, group_of_tables, split_log_index};
+use crate::state::{convert_to_child_tables, load_group_id, split_log_index};
 use crate::store::{LogDatabase, StoreError};
 use crate::table::{Overlay, TableError};
 use std::io::{self, Read};
@@ -69,8 +69,8 @@ pub(super) enum ReplayProgress {
 }
 
 pub(super) struct SplitCopy {
-    pub(super) parent: MetaGroupId,
-    pub(super) child: MetaGroupId,
+    pub(super) parent_id: MetaGroupId,
+    pub(super) child_id: MetaGroupId,
     tables: GroupTables,
     /// Log index of the last parent entry applied to the copy.
     applied_index: u64,
@@ -84,32 +84,32 @@ impl SplitCopy {
     /// Reopens a copy left in the data directory, if there is a usable one.
     pub(super) fn reopen(
         factory: &GroupFactory,
-        parent: MetaGroupId,
-        child: MetaGroupId,
+        parent_id: MetaGroupId,
+        child_id: MetaGroupId,
     ) -> Result<Option<Self>, CopyError> {
-        if !tables_dir(&factory.dir, child.0).exists() {
+        if !tables_dir(&factory.dir, child_id.0).exists() {
             return Ok(None);
         }
-        let open_result = GroupTables::open(child.0, &factory.database, &factory.dir);
+        let open_result = GroupTables::open(child_id.0, &factory.database, &factory.dir);
         let load_result = open_result.and_then(|tables| {
             if let Some(reason) = tables.repairable_damage() {
                 return Err(TableError::Damaged(reason));
             }
             let owner_and_last_applied =
-                tables.read(|table| Ok((group_of_tables(table)?, last_applied_log_id(table)?)))?;
+                tables.read(|table| Ok((load_group_id(table)?, last_applied_log_id(table)?)))?;
             Ok((tables, owner_and_last_applied))
         });
         let (tables, (owner_group_id, last_applied)) = match load_result {
             Err(TableError::Damaged(reason) | TableError::Corrupt(reason)) => {
-                tracing::warn!(%child, reason, "the copy made for a metadata group split is damaged; discarding it");
+                tracing::warn!(child = %child_id, reason, "the copy made for a metadata group split is damaged; discarding it");
                 return Ok(None);
             }
             load_result => load_result?,
         };
-        let is_expected_group = owner_group_id == parent || owner_group_id == child;
+        let is_expected_group = owner_group_id == parent_id || owner_group_id == child_id;
         let build_copy = |last_applied: LogId| Self {
-            parent,
-            child,
+            parent_id,
+            child_id,
             tables,
             applied_index: last_applied.index,
             durable_index: 0,
@@ -123,17 +123,18 @@ impl SplitCopy {
     pub(super) fn create(
         factory: &GroupFactory,
         parent_state_machine: &StateMachine,
-        (parent, child): (MetaGroupId, MetaGroupId),
+        (parent_id, child_id): (MetaGroupId, MetaGroupId),
         stop_flag: Arc<AtomicBool>,
     ) -> Result<Self, CopyError> {
-        remove_dir_if_exists(&tables_dir(&factory.dir, child.0))?;
+        remove_dir_if_exists(&tables_dir(&factory.dir, child_id.0))?;
         // Check the free disk space before writing anything, since a failed copy is retried
         // indefinitely.
-        let required_bytes = dir_size_bytes(&tables_dir(&factory.dir, parent.0)) + FREE_BYTES_MIN;
+        let required_bytes =
+            dir_size_bytes(&tables_dir(&factory.dir, parent_id.0)) + FREE_BYTES_MIN;
         if factory.database.free_disk_bytes().map_err(TableError::Io)? < required_bytes {
             return Err(TableError::Io(disk_full_error()).into());
         }
-        let tables = GroupTables::open(child.0, &factory.database, &factory.dir)?;
+        let tables = GroupTables::open(child_id.0, &factory.database, &factory.dir)?;
         let (frozen_table, applied_index) = parent_state_machine.freeze()?;
         let snapshot_reader = SnapshotStream::from_frozen_table(frozen_table)
             .into_reader()
@@ -147,8 +148,8 @@ impl SplitCopy {
             bytes_since_pause: 0,
         })?;
         Ok(Self {
-            parent,
-            child,
+            parent_id,
+            child_id,
             tables,
             applied_index,
             durable_index: applied_index,
@@ -168,7 +169,7 @@ impl SplitCopy {
         loop {
             let (replay_until_index, has_parent_applied_split) =
                 parent_state_machine.read(|table, applied_index| {
-                    let split_index = split_log_index(table, self.child)?;
+                    let split_index = split_log_index(table, self.child_id)?;
                     Ok((split_index.unwrap_or(applied_index), split_index.is_some()))
                 })?;
             // Fail if the copy is already past the split entry, because it may then lack rows that
@@ -190,7 +191,7 @@ impl SplitCopy {
             }
             let next_index = self.applied_index + 1;
             let end_index = (replay_until_index + 1).min(next_index + REPLAY_BATCH_ENTRIES);
-            let entries = database.read_entries(self.parent.0, next_index, end_index)?;
+            let entries = database.read_entries(self.parent_id.0, next_index, end_index)?;
             // Check for a purge only after reading. If the parent installed a snapshot during the
             // read, the entries just read may be uncommitted leftovers of the log that the snapshot
             // replaced.
@@ -231,15 +232,16 @@ impl SplitCopy {
     /// Returns whether enough entries or bytes have been applied since the last checkpoint to need
     /// another.
     pub(super) fn is_checkpoint_due(&self) -> bool {
-        let entry_count = self.applied_index.saturating_sub(self.durable_index);
-        entry_count >= CHECKPOINT_ENTRIES || self.bytes_since_checkpoint >= CHECKPOINT_BYTES
+        let entries_since_checkpoint = self.applied_index.saturating_sub(self.durable_index);
+        entries_since_checkpoint >= CHECKPOINT_ENTRIES
+            || self.bytes_since_checkpoint >= CHECKPOINT_BYTES
     }
 
     /// Turns the copy into the child group's tables.
     pub(super) fn into_child_tables(self) -> Result<GroupTables, CopyError> {
         let changes = self.tables.read(|table| {
             let mut overlay = Overlay::new(table);
-            convert_to_child_tables(&mut overlay, self.child)?;
+            convert_to_child_tables(&mut overlay, self.child_id)?;
             Ok(overlay.into_changes())
         })?;
         self.tables.commit(changes)?;
@@ -308,16 +310,17 @@ mod tests {
     fn byte_threshold_triggers_a_checkpoint() {
         let dir = tempfile::tempdir().unwrap();
         let database = Arc::new(LogDatabase::open(&dir.path().join("log")).unwrap());
-        let [parent, child] = [1, 2].map(MetaGroupId);
+        let [parent_id, child_id] = [1, 2].map(MetaGroupId);
         let open_tables =
-            |group: MetaGroupId| GroupTables::open(group.0, &database, dir.path()).unwrap();
-        let state_machine = StateMachine::open(parent, open_tables(parent), dir.path()).unwrap();
+            |group_id: MetaGroupId| GroupTables::open(group_id.0, &database, dir.path()).unwrap();
+        let state_machine =
+            StateMachine::open(parent_id, open_tables(parent_id), dir.path()).unwrap();
         // One byte short of the checkpoint threshold.
         let bytes_since_checkpoint = CHECKPOINT_BYTES - 1;
         let mut copy = SplitCopy {
-            parent,
-            child,
-            tables: open_tables(child),
+            parent_id,
+            child_id,
+            tables: open_tables(child_id),
             applied_index: 0,
             durable_index: 0,
             bytes_since_checkpoint,
@@ -330,7 +333,11 @@ mod tests {
                 payload: EntryPayload::Blank,
             };
             database
-                .put_entry(parent.0, log_index, &postcard::to_stdvec(&entry).unwrap())
+                .put_entry(
+                    parent_id.0,
+                    log_index,
+                    &postcard::to_stdvec(&entry).unwrap(),
+                )
                 .unwrap();
             state_machine.tables().apply_entries(vec![entry]).unwrap();
             assert_eq!(

@@ -118,20 +118,20 @@ impl GroupFactory {
     }
 
     /// Deletes the data of a group that has moved off this replica, except for the Raft vote.
-    /// `left_at_index` is the log index at which this replica stopped being a member. If a crash
+    /// `departure_index` is the log index at which this replica stopped being a member. If a crash
     /// interrupts the removal, it is repeated after the restart.
     pub(in crate::server) async fn remove_group(
         &self,
         group_id: MetaGroupId,
-        left_at_index: u64,
+        departure_index: u64,
     ) -> Result<(), GroupFactoryError> {
         let (pending_departure, completed_departure) = (
             Departure {
-                left_at_index,
+                left_at_index: departure_index,
                 is_cleaned_up: false,
             },
             Departure {
-                left_at_index,
+                left_at_index: departure_index,
                 is_cleaned_up: true,
             },
         );

@@ -37,17 +37,21 @@ pub(in crate::server) async fn run_split_worker(
     core: Arc<ReplicaCore>,
     factory: Arc<GroupFactory>,
 ) {
-    let config = MetadataClientOptions {
+    let client_options = MetadataClientOptions {
         cluster: core.hello.cluster,
         cluster_key: core.link_identity.cluster_key.clone(),
-        replica_addresses: core.peers.values().cloned().collect(),
+        replica_addresses: core
+            .configured_replica_addresses
+            .values()
+            .cloned()
+            .collect(),
         timeout: REPORT_TIMEOUT,
     };
     let mut split_worker = SplitWorker {
         groups_with_fence_driver: core.startup_object_groups().collect(),
         core,
         factory,
-        metadata_client: Metadata::unconnected(&config),
+        metadata_client: Metadata::unconnected(&client_options),
         parent_copy: None,
         last_copy_failed: false,
         has_removed_stale_copies: false,
@@ -147,7 +151,7 @@ impl SplitWorker {
     fn update_log_pin(&self) {
         self.core.split_log_pin.set(match &self.parent_copy {
             Some(copy) => {
-                LogRequirement::EntriesAfter(copy.parent, copy.child, copy.durable_index())
+                LogRequirement::EntriesAfter(copy.parent_id, copy.child_id, copy.durable_index())
             }
             None if self.last_copy_failed => LogRequirement::Nothing,
             None => LogRequirement::All,
@@ -170,17 +174,17 @@ impl SplitWorker {
     async fn start_child_if_ready(
         &mut self,
         view: &ClusterView,
-        child: MetaGroupId,
+        child_id: MetaGroupId,
     ) -> Result<(), SplitError> {
         let core = Arc::clone(&self.core);
-        let Some(_guard) = core.groups.lock_for_start(child.0).await else {
+        let Some(_guard) = core.groups.lock_for_start(child_id.0).await else {
             return Ok(());
         };
         // A group without a parent was created at bootstrap. If this replica lacks such a group, it
         // fetches the whole group from other replicas.
-        let parent = view.config.split_history.parents.get(&child).copied();
-        match parent {
-            Some(parent) => self.reopen_copy(parent, child).await?,
+        let parent_id = view.config.split_history.parents.get(&child_id).copied();
+        match parent_id {
+            Some(parent_id) => self.reopen_copy(parent_id, child_id).await?,
             None => self.parent_copy = None,
         }
         let child_group = match self.replay_into_copy().await {
@@ -191,41 +195,41 @@ impl SplitWorker {
                     return Ok(());
                 };
                 let tables = run_blocking(move || copy.into_child_tables()).await?;
-                self.factory.start_from_tables(child, tables).await?
+                self.factory.start_from_tables(child_id, tables).await?
             }
             Ok(None) | Err(CopyError::LogGap) => {
                 self.parent_copy = None;
                 tracing::warn!(
-                    %child,
+                    child = %child_id,
                     "this replica has no data for the metadata group created by a split; fetching \
                      the data from the other replicas"
                 );
-                self.factory.start_empty(child).await?
+                self.factory.start_empty(child_id).await?
             }
             Err(error) => return Err(error.into()),
         };
-        tracing::info!(%child, "started a new metadata group on this replica");
-        self.core.groups.add(child_group);
+        tracing::info!(child = %child_id, "started a new metadata group on this replica");
+        self.core.groups.register(child_group);
         Ok(())
     }
 
     /// Reopens the copy on disk, if there is one and it is not open yet.
     async fn reopen_copy(
         &mut self,
-        parent: MetaGroupId,
-        child: MetaGroupId,
+        parent_id: MetaGroupId,
+        child_id: MetaGroupId,
     ) -> Result<(), SplitError> {
         // Compare the parent id as well as the child id. If a split is aborted, the next split
         // reuses its child id, possibly with a different parent.
         if self
             .parent_copy
             .as_ref()
-            .is_none_or(|copy| (copy.parent, copy.child) != (parent, child))
+            .is_none_or(|copy| (copy.parent_id, copy.child_id) != (parent_id, child_id))
         {
             let factory = Arc::clone(&self.factory);
             self.parent_copy = None;
             self.parent_copy =
-                run_blocking(move || SplitCopy::reopen(&factory, parent, child)).await?;
+                run_blocking(move || SplitCopy::reopen(&factory, parent_id, child_id)).await?;
         }
         Ok(())
     }
@@ -239,7 +243,7 @@ impl SplitWorker {
         let Some(mut copy) = self.parent_copy.take() else {
             return Ok(None);
         };
-        let Some(parent_group) = self.core.hosted_group(copy.parent.0) else {
+        let Some(parent_group) = self.core.hosted_group(copy.parent_id.0) else {
             return Ok(None);
         };
         let metrics = parent_group.raft.metrics();
@@ -259,26 +263,26 @@ impl SplitWorker {
 
     /// Creates the copy of the parent group, and keeps it up to date.
     async fn maintain_copy(&mut self, split: &Split) -> Result<(), SplitError> {
-        let (parent, child, core) = (split.parent, split.child, Arc::clone(&self.core));
+        let (parent_id, child_id, core) = (split.parent, split.child, Arc::clone(&self.core));
         // A replica that is not yet a member of the parent group has nothing to copy.
         let Some(parent_group) = core
-            .hosted_group(parent.0)
+            .hosted_group(parent_id.0)
             .filter(|group| group.member(core.id).is_some())
         else {
             return Ok(());
         };
         self.has_removed_stale_copies = false;
-        self.reopen_copy(parent, child).await?;
+        self.reopen_copy(parent_id, child_id).await?;
         let has_reported_copy = split.replicas_with_copy.contains(&core.id);
         let has_space =
             self.factory.database.free_disk_bytes().unwrap_or(u64::MAX) > FREE_BYTES_MIN;
         if has_reported_copy && (self.parent_copy.is_none() || !has_space) {
-            return self.report_copy_status(child, false).await;
+            return self.report_copy_status(child_id, false).await;
         }
         if self.parent_copy.is_none() {
             self.last_copy_failed = false;
             self.update_log_pin();
-            tracing::info!(%parent, %child, "copying a metadata group for a split");
+            tracing::info!(parent = %parent_id, child = %child_id, "copying a metadata group for a split");
             let (stop_guard, state_machine, factory) = (
                 StopOnDrop::default(),
                 parent_group.state_machine.clone(),
@@ -286,11 +290,11 @@ impl SplitWorker {
             );
             let stop_flag = Arc::clone(&stop_guard.0);
             let copy_task = run_blocking(move || {
-                SplitCopy::create(&factory, &state_machine, (parent, child), stop_flag)
+                SplitCopy::create(&factory, &state_machine, (parent_id, child_id), stop_flag)
             });
             let copy_result = tokio::select! {
                 create_result = copy_task => create_result.map(Some),
-                () = wait_until_copying_phase_ends(&core, (parent, child)) => Ok(None),
+                () = wait_until_copying_phase_ends(&core, (parent_id, child_id)) => Ok(None),
             };
             drop(stop_guard);
             self.last_copy_failed = copy_result.is_err();
@@ -299,7 +303,7 @@ impl SplitWorker {
         match self.replay_into_copy().await {
             Ok(Some(ReplayProgress::CaughtUp)) if !has_reported_copy && has_space => {
                 self.checkpoint_copy().await?;
-                self.report_copy_status(child, true).await
+                self.report_copy_status(child_id, true).await
             }
             Ok(_)
                 if self
@@ -310,7 +314,7 @@ impl SplitWorker {
                 self.checkpoint_copy().await
             }
             Ok(_) => Ok(()),
-            Err(CopyError::LogGap) => self.remove_copy_files(child).await,
+            Err(CopyError::LogGap) => self.remove_copy_files(child_id).await,
             Err(error) => Err(error.into()),
         }
     }
@@ -324,24 +328,24 @@ impl SplitWorker {
         Ok(())
     }
 
-    /// Deletes the files of the copy for `child`, which must already be closed. Does nothing if the
+    /// Deletes the files of the copy for `child_id`, which must already be closed. Does nothing if the
     /// child group is running or starting on this replica.
-    async fn remove_copy_files(&self, child: MetaGroupId) -> Result<(), SplitError> {
-        let Some(_guard) = self.core.groups.lock_for_start(child.0).await else {
+    async fn remove_copy_files(&self, child_id: MetaGroupId) -> Result<(), SplitError> {
+        let Some(_guard) = self.core.groups.lock_for_start(child_id.0).await else {
             return Ok(());
         };
-        let dir = tables_dir(&self.factory.dir, child.0);
+        let dir = tables_dir(&self.factory.dir, child_id.0);
         run_blocking(move || Ok(remove_dir_if_exists(&dir)?)).await
     }
 
     /// Reports to group 0 whether this replica has a durable copy.
     async fn report_copy_status(
         &self,
-        child_group: MetaGroupId,
+        child_id: MetaGroupId,
         has_copy: bool,
     ) -> Result<(), SplitError> {
         let command = ClusterCommand::ReportSplitCopy {
-            child_group,
+            child_group: child_id,
             replica_id: self.core.id,
             has_copy,
         };
@@ -401,30 +405,31 @@ impl SplitWorker {
     /// to other replicas. Otherwise removes any stale copies from disk.
     async fn remove_unneeded_copies(&mut self, view: &ClusterView) -> Result<(), SplitError> {
         let is_unneeded = |copy: &mut SplitCopy| {
-            let child_exists = view.overview.object_groups.contains(&copy.child);
-            !child_exists || !self.core.will_be_created_by_split(view, copy.child)
+            let child_exists = view.overview.object_groups.contains(&copy.child_id);
+            !child_exists || !self.core.will_be_created_by_split(view, copy.child_id)
         };
         let Some(copy) = self.parent_copy.take_if(is_unneeded) else {
             return self.remove_stale_copies(view).await;
         };
-        let child = copy.child;
+        let child_id = copy.child_id;
         run_blocking(move || {
             drop(copy);
             Ok(())
         })
         .await?;
-        self.remove_copy_files(child).await
+        self.remove_copy_files(child_id).await
     }
 }
 
 /// Resolves when this split is no longer in its copying phase.
 async fn wait_until_copying_phase_ends(
     core: &ReplicaCore,
-    parent_and_child: (MetaGroupId, MetaGroupId),
+    parent_and_child_ids: (MetaGroupId, MetaGroupId),
 ) {
     let is_copying = |view: Arc<ClusterView>| {
         let is_same_split = |split: &Split| {
-            (split.parent, split.child) == parent_and_child && split.phase == SplitPhase::Copying
+            (split.parent, split.child) == parent_and_child_ids
+                && split.phase == SplitPhase::Copying
         };
         view.splits
             .current_split

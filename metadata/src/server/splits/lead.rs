@@ -50,7 +50,11 @@ pub(in crate::server) async fn coordinate_splits(core: Arc<ReplicaCore>) {
     let metadata_client = Metadata::unconnected(&MetadataClientOptions {
         cluster: core.hello.cluster,
         cluster_key: core.link_identity.cluster_key.clone(),
-        replica_addresses: core.peers.values().cloned().collect(),
+        replica_addresses: core
+            .configured_replica_addresses
+            .values()
+            .cloned()
+            .collect(),
         timeout: COMMIT_TIMEOUT,
     });
     let (mut last_size_check_at, mut elected_at_by_group) = (Instant::now(), BTreeMap::new());
@@ -114,7 +118,7 @@ async fn advance_split(
     split: &Split,
     are_leaders_stable: bool,
 ) -> bool {
-    let (parent, child_group, split_version) = (
+    let (parent_id, child_id, split_version) = (
         split.parent,
         split.child,
         view.config.split_history.last_split_version,
@@ -122,22 +126,22 @@ async fn advance_split(
     match split.phase {
         SplitPhase::Bootstrapping => false,
         SplitPhase::Copying => {
-            let is_moving_usage_counted = check_local_tables(core, parent, move |table| {
-                is_leaving_usage_counted(table, child_group)
+            let is_moving_usage_counted = check_local_tables(core, parent_id, move |table| {
+                is_leaving_usage_counted(table, child_id)
             })
             .await;
-            if is_moving_usage_counted == Some(false) && core.is_leader(parent.0) {
+            if is_moving_usage_counted == Some(false) && core.is_leader(parent_id.0) {
                 return commit_row_batches(
                     core,
-                    parent,
+                    parent_id,
                     IndexCommand::CountUsageMovingToChild { limit: BATCH_ROWS },
                 )
                 .await;
             }
-            let are_usage_and_stripe_index_complete = |table: &dyn Table| {
+            let are_backfills_complete = |table: &dyn Table| {
                 Ok(is_usage_backfill_complete(table)? && is_stripe_index_complete(table)?)
             };
-            let voter_ids = local_voter_ids(core, parent);
+            let voter_ids = local_voter_ids(core, parent_id);
             // With a copy on every voter, the child is as redundant as its parent from the start.
             let all_voters_have_copies =
                 !voter_ids.is_empty() && voter_ids.is_subset(&split.replicas_with_copy);
@@ -145,14 +149,13 @@ async fn advance_split(
                 && is_moving_usage_counted == Some(true)
                 && all_voters_have_copies;
             if is_ready_to_divide
-                && check_local_tables(core, parent, are_usage_and_stripe_index_complete).await
-                    == Some(true)
+                && check_local_tables(core, parent_id, are_backfills_complete).await == Some(true)
             {
-                tracing::info!(%parent, child = %child_group, "splitting a metadata group: assigning half of its keys to the new group");
+                tracing::info!(parent = %parent_id, child = %child_id, "splitting a metadata group: assigning half of its keys to the new group");
                 try_commit_cluster_command(
                     metadata_client,
                     ClusterCommand::TransferKeysToChild {
-                        child_group,
+                        child_group: child_id,
                         voters: voter_ids,
                     },
                 )
@@ -162,7 +165,7 @@ async fn advance_split(
         }
         SplitPhase::Trimming => {
             let (mut commit_futures, mut is_done) = (Vec::new(), true);
-            for group_id in [parent, child_group] {
+            for group_id in [parent_id, child_id] {
                 let is_group_trimmed = check_local_tables(core, group_id, move |table| {
                     is_trimmed(table, split_version)
                 })
@@ -184,11 +187,13 @@ async fn advance_split(
                 }
             }
             let made_progress = join_all(commit_futures).await.contains(&true);
-            if is_done && core.is_leader(parent.0) {
-                tracing::info!(%parent, child = %child_group, "finished splitting a metadata group");
+            if is_done && core.is_leader(parent_id.0) {
+                tracing::info!(parent = %parent_id, child = %child_id, "finished splitting a metadata group");
                 try_commit_cluster_command(
                     metadata_client,
-                    ClusterCommand::SplitDone { child_group },
+                    ClusterCommand::SplitDone {
+                        child_group: child_id,
+                    },
                 )
                 .await;
             }

@@ -49,12 +49,12 @@ impl SplitLogPin {
         *self.0.lock() = requirement;
     }
 
-    /// Returns the index after which the log of `parent` must be retained.
-    fn pinned_after_index(&self, parent: MetaGroupId, child: MetaGroupId) -> Option<u64> {
+    /// Returns the index after which the log of `parent_id` must be retained.
+    fn pinned_after_index(&self, parent_id: MetaGroupId, child_id: MetaGroupId) -> Option<u64> {
         match *self.0.lock() {
             LogRequirement::Nothing => None,
-            LogRequirement::EntriesAfter(pinned_parent, pinned_child, checkpoint_index)
-                if (pinned_parent, pinned_child) == (parent, child) =>
+            LogRequirement::EntriesAfter(pinned_parent_id, pinned_child_id, checkpoint_index)
+                if (pinned_parent_id, pinned_child_id) == (parent_id, child_id) =>
             {
                 Some(checkpoint_index)
             }
@@ -101,20 +101,20 @@ mod tests {
 
     #[test]
     fn entire_log_is_pinned_until_copy_position_is_known() {
-        let (log_pin, [parent, other_parent, child]) =
+        let (log_pin, [parent_id, other_parent_id, child_id]) =
             (SplitLogPin::default(), [1, 2, 3].map(MetaGroupId));
-        assert_eq!(log_pin.pinned_after_index(parent, child), Some(0));
-        log_pin.set(LogRequirement::EntriesAfter(parent, child, 70));
+        assert_eq!(log_pin.pinned_after_index(parent_id, child_id), Some(0));
+        log_pin.set(LogRequirement::EntriesAfter(parent_id, child_id, 70));
         assert_eq!(
             (
-                log_pin.pinned_after_index(parent, child),
-                log_pin.pinned_after_index(other_parent, child)
+                log_pin.pinned_after_index(parent_id, child_id),
+                log_pin.pinned_after_index(other_parent_id, child_id)
             ),
             (Some(70), Some(0))
         );
         log_pin.set(LogRequirement::Nothing);
         assert_eq!(
-            log_pin.pinned_after_index(parent, child),
+            log_pin.pinned_after_index(parent_id, child_id),
             None,
             "the log must not fill a disk that has no space for a copy"
         );

@@ -16,7 +16,7 @@ use crate::server::greeting::{IDENTIFY_RETRY_INTERVAL, IDENTIFY_TIMEOUT, fetch_g
 use crate::server::start::bootstrap_marker::{self, EmptyStoreReason};
 use crate::server::start::error::StartError;
 use crate::server::start::lost_store::{EmptyStorePolicy, check_for_lost_store};
-use crate::server::{InitialiseError, MetadataServerConfig, ReplicaCore, levels};
+use crate::server::{GroupInitError, MetadataServerConfig, ReplicaCore, levels};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -46,7 +46,14 @@ pub(in crate::server) async fn bootstrap_if_configured(
     }
     if is_bootstrapped {
         // Resume an interrupted bootstrap. This has no effect on a running cluster.
-        if config.may_bootstrap && core.cluster_state.local_view()?.overview.cluster.is_none() {
+        if config.may_bootstrap
+            && core
+                .cluster_state
+                .local_view()?
+                .overview
+                .cluster_id
+                .is_none()
+        {
             bootstrap_marker::require_root_user(config)?;
             spawn_finish_bootstrap(core, config, tasks);
         }
@@ -54,7 +61,7 @@ pub(in crate::server) async fn bootstrap_if_configured(
     }
     if bootstrap_marker::has_marker(config) {
         let empty_store_reason =
-            bootstrap_marker::resolve_empty_store(core, config, empty_store_policy).await?;
+            bootstrap_marker::diagnose_empty_store(core, config, empty_store_policy).await?;
         // If this replica is configured to bootstrap but the cluster exists without it,
         // `collect_initial_members` fails below.
         if empty_store_reason == EmptyStoreReason::JustBootstrapped || !config.may_bootstrap {
@@ -65,7 +72,7 @@ pub(in crate::server) async fn bootstrap_if_configured(
     }
     let members = collect_initial_members(core, config).await?;
     bootstrap_marker::require_root_user(config)?;
-    core.initialise_group(0, members)
+    core.initialize_group(0, members)
         .await
         .map_err(|error| StartError::Raft(error.to_string()))?;
     spawn_finish_bootstrap(core, config, tasks);
@@ -207,7 +214,7 @@ enum BootstrapError {
     #[error(transparent)]
     Link(#[from] LinkError),
     #[error(transparent)]
-    Initialise(#[from] InitialiseError),
+    GroupInit(#[from] GroupInitError),
     #[error(transparent)]
     Metadata(#[from] MetadataError),
     #[error(transparent)]
@@ -251,13 +258,17 @@ async fn finish_bootstrap(
                     return Err(BootstrapError::PeerRejected(response.decode()));
                 }
             }
-            _ => core.initialise_group(group_id.0, members.clone()).await?,
+            _ => core.initialize_group(group_id.0, members.clone()).await?,
         }
     }
     let metadata_client = Metadata::unconnected(&MetadataClientOptions {
         cluster: core.hello.cluster,
         cluster_key: core.link_identity.cluster_key.clone(),
-        replica_addresses: core.peers.values().cloned().collect(),
+        replica_addresses: core
+            .configured_replica_addresses
+            .values()
+            .cloned()
+            .collect(),
         timeout: BOOTSTRAP_COMMAND_TIMEOUT,
     });
     // Raise the feature level to the highest that all replicas support. Do this before the

@@ -35,7 +35,7 @@ pub(in crate::server) async fn write_markers_when_bootstrapped(
     while !core
         .cluster_state
         .local_view()
-        .is_ok_and(|view| view.overview.cluster.is_some())
+        .is_ok_and(|view| view.overview.cluster_id.is_some())
     {
         if applied_index_receiver.changed().await.is_err() {
             return;
@@ -81,7 +81,7 @@ fn write_markers(marker_paths: &[PathBuf], cluster_id: ClusterId) {
 
 /// Returns whether any marker indicates that this cluster was bootstrapped.
 pub(in crate::server) fn has_marker(config: &MetadataServerConfig) -> bool {
-    !existing_markers(config).is_empty()
+    !existing_marker_paths(config).is_empty()
 }
 
 /// A harmless reason why a replica's store is empty although a bootstrap marker exists. Lost data
@@ -100,12 +100,12 @@ pub(in crate::server) enum EmptyStoreReason {
 /// - This is a new replica on a reused machine.
 /// - This replica's store was lost.
 /// - The stores of all replicas were lost.
-pub(in crate::server) async fn resolve_empty_store(
+pub(in crate::server) async fn diagnose_empty_store(
     core: &ReplicaCore,
     config: &MetadataServerConfig,
     empty_store_policy: EmptyStorePolicy,
 ) -> Result<EmptyStoreReason, StartError> {
-    let (dir, marker_paths) = (config.dir.display(), existing_markers(config));
+    let (dir, marker_paths) = (config.dir.display(), existing_marker_paths(config));
     let warning_loop = async {
         loop {
             tracing::warn!(
@@ -173,7 +173,8 @@ async fn wait_until_member(core: &ReplicaCore) {
 pub(in crate::server) fn require_root_user(
     config: &MetadataServerConfig,
 ) -> Result<(), StartError> {
-    let is_root_user_missing = config.root_user.is_none() && existing_markers(config).is_empty();
+    let is_root_user_missing =
+        config.root_user.is_none() && existing_marker_paths(config).is_empty();
     if is_root_user_missing {
         Err(StartError::NoRootUser)
     } else {
@@ -182,7 +183,7 @@ pub(in crate::server) fn require_root_user(
 }
 
 /// Returns the configured paths that may hold a marker for this cluster (see `may_be_marker`).
-fn existing_markers(config: &MetadataServerConfig) -> Vec<PathBuf> {
+fn existing_marker_paths(config: &MetadataServerConfig) -> Vec<PathBuf> {
     config
         .bootstrap_markers
         .iter()

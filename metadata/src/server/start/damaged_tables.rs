@@ -49,7 +49,7 @@ pub(in crate::server) async fn stop_when_tables_damaged(core: Arc<ReplicaCore>) 
     }
     loop {
         tokio::time::sleep(MONITOR_INTERVAL.scaled()).await;
-        let Some((group_id, damage)) = first_damaged_group(&core) else {
+        let Some((group_id, damage_description)) = first_damaged_group(&core) else {
             continue;
         };
         let reason_to_keep_running = match new_client_for_peers(
@@ -70,7 +70,7 @@ pub(in crate::server) async fn stop_when_tables_damaged(core: Arc<ReplicaCore>) 
         };
         let Some(reason_to_keep_running) = reason_to_keep_running else {
             return core.report_fatal_error(format!(
-                "the tables of metadata group {group_id} are damaged ({damage}); the replica will \
+                "the tables of metadata group {group_id} are damaged ({damage_description}); the replica will \
                  fetch them from the other replicas when it restarts"
             ));
         };
@@ -79,7 +79,7 @@ pub(in crate::server) async fn stop_when_tables_damaged(core: Arc<ReplicaCore>) 
         {
             tracing::error!(
                 group = %group_id,
-                reason = damage,
+                reason = damage_description,
                 missing = reason_to_keep_running,
                 suppressed = suppressed_count,
                 "this replica's metadata tables are damaged: some objects cannot be read. \
@@ -100,10 +100,10 @@ fn first_damaged_group(core: &ReplicaCore) -> Option<(MetaGroupId, String)> {
 /// If any tables are damaged, prepends that damage to the `reason` of a fatal error, as a possible
 /// cause.
 pub(in crate::server) fn add_table_damage_to_reason(core: &ReplicaCore, reason: String) -> String {
-    let Some((group_id, damage)) = first_damaged_group(core) else {
+    let Some((group_id, damage_description)) = first_damaged_group(core) else {
         return reason;
     };
-    let recovery_advice = match core.peers.len() {
+    let recovery_advice = match core.configured_replica_addresses.len() {
         1 => DAMAGED_TABLES_HELP,
         _ => {
             "The replica will fetch the tables from the other replicas when it restarts, once a majority is \
@@ -111,7 +111,7 @@ pub(in crate::server) fn add_table_damage_to_reason(core: &ReplicaCore, reason: 
         }
     };
     format!(
-        "the tables of metadata group {group_id} are damaged ({damage}). {recovery_advice}. {reason}"
+        "the tables of metadata group {group_id} are damaged ({damage_description}). {recovery_advice}. {reason}"
     )
 }
 
@@ -149,8 +149,9 @@ fn new_client_for_peers(
     cluster_key: &ClusterKey,
     peer_addresses: Vec<HostPort>,
 ) -> Option<Metadata> {
-    let config = MetadataClientOptions::new(cluster_id, cluster_key.clone(), peer_addresses);
-    (!config.replica_addresses.is_empty()).then(|| Metadata::unconnected(&config))
+    let client_options =
+        MetadataClientOptions::new(cluster_id, cluster_key.clone(), peer_addresses);
+    (!client_options.replica_addresses.is_empty()).then(|| Metadata::unconnected(&client_options))
 }
 
 async fn install_export(
@@ -202,7 +203,7 @@ mod tests {
             .core
             .cluster_state
             .local_view()
-            .is_ok_and(|view| view.overview.cluster.is_some())
+            .is_ok_and(|view| view.overview.cluster_id.is_some())
         {
             sleep(POLL_INTERVAL).await;
         }

@@ -11,7 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 use tenfour_types::MetaGroupId;
 
-pub(in crate::server) struct OpenReplicaDirectory {
+pub(in crate::server) struct ReplicaDirectory {
     pub(in crate::server) identity: ReplicaIdentity,
     pub(in crate::server) database: Arc<LogDatabase>,
     pub(in crate::server) log_writer: Writer,
@@ -31,13 +31,13 @@ pub(in crate::server) struct GroupStorage {
     pub(in crate::server) last_applied: Option<LogId>,
 }
 
-impl OpenReplicaDirectory {
+impl ReplicaDirectory {
     /// Opens the directory, using blocking I/O. Damaged tables are an error, except for the groups
-    /// in `tolerated_damaged_groups`.
+    /// in `tolerated_damaged_group_ids`.
     pub(in crate::server) fn open(
         dir: &Path,
         expected_identity: ReplicaIdentity,
-        tolerated_damaged_groups: &BTreeSet<MetaGroupId>,
+        tolerated_damaged_group_ids: &BTreeSet<MetaGroupId>,
     ) -> Result<Self, StartError> {
         tenfour_metadata_client::dir::create_durably(dir)?;
         let log_dir = dir.join("log");
@@ -108,7 +108,7 @@ impl OpenReplicaDirectory {
             if let Some(reason) = state_machine
                 .tables()
                 .repairable_damage()
-                .filter(|_| !tolerated_damaged_groups.contains(&group_id))
+                .filter(|_| !tolerated_damaged_group_ids.contains(&group_id))
             {
                 return Err(damaged_tables_error(reason));
             }

@@ -27,7 +27,7 @@ use crate::server::{
 use crate::state::cluster_level;
 use crate::store::{LogDatabase, ReplicaIdentity, Writer};
 use crate::table::Table;
-use dir::{GroupStorage, OpenReplicaDirectory};
+use dir::{GroupStorage, ReplicaDirectory};
 use lost_store::EmptyStorePolicy;
 use std::collections::BTreeSet;
 use std::io;
@@ -76,27 +76,27 @@ async fn start_with_table_repair(
     config: MetadataServerConfig,
     empty_store_policy: EmptyStorePolicy,
 ) -> Result<MetadataServer, StartError> {
-    let mut tolerated_damaged_groups = BTreeSet::new();
+    let mut tolerated_damaged_group_ids = BTreeSet::new();
     loop {
         match try_start_replica(
             config.clone(),
             empty_store_policy,
-            tolerated_damaged_groups.clone(),
+            tolerated_damaged_group_ids.clone(),
         )
         .await
         {
             Err(StartError::DamagedTables { group, reason, .. })
-                if !tolerated_damaged_groups.contains(&group) =>
+                if !tolerated_damaged_group_ids.contains(&group) =>
             {
                 if let Err(error) = damaged_tables::replace_tables_from_peers(&config, group).await
                 {
                     tracing::error!(
-                        %group,
+                        group = %group,
                         reason,
                         %error,
                         "failed to replace the replica's damaged metadata tables"
                     );
-                    tolerated_damaged_groups.insert(group);
+                    tolerated_damaged_group_ids.insert(group);
                 }
             }
             result => return result,
@@ -104,12 +104,12 @@ async fn start_with_table_repair(
     }
 }
 
-/// Makes one start attempt. The groups in `tolerated_damaged_groups` are served despite damaged
+/// Makes one start attempt. The groups in `tolerated_damaged_group_ids` are served despite damaged
 /// tables.
 async fn try_start_replica(
     config: MetadataServerConfig,
     empty_store_policy: EmptyStorePolicy,
-    tolerated_damaged_groups: BTreeSet<MetaGroupId>,
+    tolerated_damaged_group_ids: BTreeSet<MetaGroupId>,
 ) -> Result<MetadataServer, StartError> {
     let listener = TcpListener::bind(config.listen_address)
         .await
@@ -127,12 +127,12 @@ async fn try_start_replica(
         };
         let dir = config.dir.clone();
         tokio::task::spawn_blocking(move || {
-            OpenReplicaDirectory::open(&dir, expected_identity, &tolerated_damaged_groups)
+            ReplicaDirectory::open(&dir, expected_identity, &tolerated_damaged_group_ids)
         })
         .await
         .map_err(io::Error::other)??
     };
-    let OpenReplicaDirectory {
+    let ReplicaDirectory {
         identity,
         database,
         log_writer,
@@ -171,9 +171,9 @@ async fn try_start_replica(
         },
     );
     let link_identity = LinkIdentity::new(config.cluster_key.clone(), hello.clone());
-    let mut other_peer_addresses = config.peers.clone();
-    other_peer_addresses.remove(&config.id);
-    let peer_links = Arc::new(PeerLinks::new(link_identity.clone(), other_peer_addresses));
+    let mut other_addresses_by_id = config.peers.clone();
+    other_addresses_by_id.remove(&config.id);
+    let peer_links = Arc::new(PeerLinks::new(link_identity.clone(), other_addresses_by_id));
     let cluster_state = Arc::new(ClusterGroupState::new(
         cluster_state_machine,
         config.node_suspect_after.scaled(),
@@ -221,7 +221,7 @@ async fn try_start_replica(
     let known_group_ids: BTreeSet<u16> = known_group_ids
         .chain(started_groups.iter().map(|group| group.id.0))
         .collect();
-    let startup_group_ids = known_group_ids
+    let startup_object_group_ids = known_group_ids
         .into_iter()
         .filter(|group_id| *group_id > 0)
         .map(MetaGroupId)
@@ -230,7 +230,7 @@ async fn try_start_replica(
     let core = Arc::new(ReplicaCore {
         id: config.id,
         incarnation: identity.incarnation,
-        peers: config.peers.clone(),
+        configured_replica_addresses: config.peers.clone(),
         other_peer_addresses: config.other_peer_addresses(),
         heartbeat_timeouts: HeartbeatTimeouts {
             down_timeout: config.node_down_after.scaled(),
@@ -248,7 +248,7 @@ async fn try_start_replica(
         split_log_pin: splits::SplitLogPin::default(),
         join_handler: config.join_handler.clone(),
         groups,
-        startup_group_ids,
+        startup_object_group_ids,
         cluster_state,
         fatal_error_tx: watch::Sender::new(None),
     });
@@ -397,7 +397,7 @@ async fn monitor_groups(
         // Check that the data directory still exists, even if nothing has failed. A missing
         // directory takes precedence as the reported reason, since it explains any other failure.
         let dir_error = database
-            .check_dir_exists()
+            .check_not_unlinked()
             .err()
             .map(|error| error.to_string());
         if let Some(reason) = dir_error.or(failure_reason) {
@@ -413,6 +413,6 @@ async fn monitor_groups(
             group.maybe_checkpoint_and_purge(pinned_log_index).await;
         }
         joint_consensus_monitor.poll(&core, Instant::now());
-        core.incoming_snapshots.drop_expired(Instant::now());
+        core.incoming_snapshots.delete_expired(Instant::now());
     }
 }

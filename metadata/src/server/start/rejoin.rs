@@ -37,11 +37,11 @@ const CONFIGURED_ID_FILE: &str = "configured-id";
 /// How long to wait for a majority of the other replicas. After that, startup fails with a
 /// retryable error.
 const PEER_MAJORITY_TIMEOUT: Duration = Duration::from_secs(30);
-const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+const MAJORITY_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Timeout for a group to admit the new replica, after which the request is retried.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(120);
 /// Delay before asking a group again to admit the new replica.
-const REJECTION_BACKOFF: Duration = Duration::from_secs(2);
+const ADMISSION_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Moves the lost store aside and switches `config` to a new replica id. Records `configured_id`,
 /// the id from the configuration file, in the data directory.
@@ -165,7 +165,7 @@ async fn wait_for_quorum_and_choose_id(config: &MetadataServerConfig) -> Result<
                 config.id
             )));
         }
-        tokio::time::sleep(RETRY_INTERVAL).await;
+        tokio::time::sleep(MAJORITY_POLL_INTERVAL).await;
     }
 }
 
@@ -174,9 +174,9 @@ async fn wait_for_quorum_and_choose_id(config: &MetadataServerConfig) -> Result<
 pub(in crate::server) fn describe_missing_quorum(status: &MetadataStatus) -> Option<String> {
     let caught_up_voter_count =
         |group_status: &GroupStatus| status.count_current_and_lagging_voters(group_status).0;
-    let group_status = status
-        .group_statuses()
-        .find(|group| caught_up_voter_count(group) <= group.voters.len() / 2)?;
+    let group_status = status.group_statuses().find(|group_status| {
+        caught_up_voter_count(group_status) <= group_status.voters.len() / 2
+    })?;
     Some(format!(
         "{} of {} voters of {} are reachable and up to date",
         caught_up_voter_count(group_status),
@@ -188,7 +188,8 @@ pub(in crate::server) fn describe_missing_quorum(status: &MetadataStatus) -> Opt
 fn next_free_id(status: &MetadataStatus, config: &MetadataServerConfig) -> u64 {
     let replica_statuses = status.replicas.iter().map(|(_, replica)| replica);
     let group_statuses = replica_statuses.clone().flat_map(|replica| &replica.groups);
-    let member_ids = group_statuses.flat_map(|group| group.voters.iter().chain(&group.learners));
+    let member_ids = group_statuses
+        .flat_map(|group_status| group_status.voters.iter().chain(&group_status.learners));
     let known_ids = member_ids
         .chain(config.peers.keys())
         .copied()
@@ -238,7 +239,7 @@ pub(in crate::server) async fn rejoin_groups(core: Arc<ReplicaCore>) {
         cluster: core.hello.cluster,
         cluster_key: core.link_identity.cluster_key.clone(),
         replica_addresses: core
-            .peers
+            .configured_replica_addresses
             .get(&core.id)
             .into_iter()
             .chain(&core.other_peer_addresses)
@@ -271,7 +272,7 @@ pub(in crate::server) async fn rejoin_groups(core: Arc<ReplicaCore>) {
                 );
                 last_logged_reason = reason;
             }
-            tokio::time::sleep(REJECTION_BACKOFF.scaled()).await;
+            tokio::time::sleep(ADMISSION_RETRY_INTERVAL.scaled()).await;
         }
         next_group_id += 1;
     }

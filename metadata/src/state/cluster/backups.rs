@@ -20,7 +20,7 @@ use tenfour_metadata_client::api::backup::{
 };
 use tenfour_metadata_client::api::cluster::{ClusterRejection, ClusterReply, ClusterSuccess};
 
-pub fn load_backups(table: &dyn Table) -> Result<BackupCatalog, TableError> {
+pub fn load_backup_catalog(table: &dyn Table) -> Result<BackupCatalog, TableError> {
     Ok(rows::get(table, Space::State, &keys::state(tag::BACKUPS))?.unwrap_or_default())
 }
 
@@ -29,7 +29,7 @@ pub fn load_backup_series(table: &dyn Table) -> Result<BackupSeries, TableError>
     let full_backups =
         rows::get(table, Space::State, &keys::state(tag::FULL_BACKUPS))?.unwrap_or_default();
     Ok(BackupSeries {
-        backups: load_backups(table)?,
+        backups: load_backup_catalog(table)?,
         full_backups,
     })
 }
@@ -54,7 +54,7 @@ pub fn reset_series_after_restore(
     required_backups: &[BackupInfo],
 ) -> Result<(), TableError> {
     let BackupSeries {
-        backups: mut stored_backups,
+        backups: mut catalog,
         mut full_backups,
     } = load_backup_series(table)?;
     if full_backups != FullBackups::default() {
@@ -62,21 +62,21 @@ pub fn reset_series_after_restore(
         save_full_backups(table, &full_backups)?;
     }
     let missing_backups = required_backups.iter().filter(|required_backup| {
-        stored_backups
+        catalog
             .retained
             .iter()
             .all(|retained_backup| retained_backup.number != required_backup.number)
     });
     let missing_backups: Vec<BackupInfo> = missing_backups.cloned().collect();
-    stored_backups.retained.splice(..0, missing_backups);
-    save_backups(table, &stored_backups)
+    catalog.retained.splice(..0, missing_backups);
+    save_backup_catalog(table, &catalog)
 }
 
-pub(super) fn save_backups(
+pub(super) fn save_backup_catalog(
     table: &mut dyn TableMut,
-    backups: &BackupCatalog,
+    catalog: &BackupCatalog,
 ) -> Result<(), TableError> {
-    rows::put(table, Space::State, keys::state(tag::BACKUPS), backups)
+    rows::put(table, Space::State, keys::state(tag::BACKUPS), catalog)
 }
 
 fn save_full_backups(
@@ -93,37 +93,37 @@ fn save_full_backups(
 
 /// Allocates the next backup number. Rejected unless `last_known_number` is the last number
 /// allocated, so that only one of several concurrent callers succeeds.
-pub(super) fn start(
+pub(super) fn start_backup(
     txn: &mut ClusterTxn<'_>,
     last_known_number: u64,
 ) -> Result<ClusterReply, TableError> {
-    let mut stored_backups = load_backups(txn.table)?;
-    if stored_backups.last_started_number != last_known_number {
+    let mut catalog = load_backup_catalog(txn.table)?;
+    if catalog.last_started_number != last_known_number {
         return Ok(Err(ClusterRejection::BackupAlreadyStarted));
     }
-    stored_backups.last_started_number += 1;
-    save_backups(txn.table, &stored_backups)?;
+    catalog.last_started_number += 1;
+    save_backup_catalog(txn.table, &catalog)?;
     Ok(Ok(ClusterSuccess::BackupNumber(
-        stored_backups.last_started_number,
+        catalog.last_started_number,
     )))
 }
 
-/// Like `start`, for a full backup. A full backup stays valid even if later backups finish first.
+/// Like `start_backup`, for a full backup. A full backup stays valid even if later backups finish first.
 /// Abandons any earlier unfinished full backup.
 pub(super) fn start_full_backup(
     txn: &mut ClusterTxn<'_>,
     last_known_number: u64,
 ) -> Result<ClusterReply, TableError> {
-    let reply = start(txn, last_known_number)?;
+    let reply = start_backup(txn, last_known_number)?;
     if let Ok(ClusterSuccess::BackupNumber(backup_number)) = reply {
         let BackupSeries {
-            backups,
+            backups: catalog,
             mut full_backups,
         } = load_backup_series(txn.table)?;
         (
             full_backups.last_started_number,
             full_backups.started_after_number,
-        ) = (backup_number, backups.highest_number());
+        ) = (backup_number, catalog.highest_number());
         save_full_backups(txn.table, &full_backups)?;
     }
     Ok(reply)
@@ -137,7 +137,7 @@ pub(super) fn finish_standalone_backup(
     backup: &BackupInfo,
 ) -> Result<ClusterReply, TableError> {
     let BackupSeries {
-        backups: mut stored_backups,
+        backups: mut catalog,
         full_backups,
     } = load_backup_series(txn.table)?;
     // Full backups are tracked separately only from feature level 3 on. If one is recorded, the
@@ -146,18 +146,15 @@ pub(super) fn finish_standalone_backup(
     // depend on.
     let has_full_backups = !full_backups.retained.is_empty();
     if has_full_backups
-        || stored_backups.highest_number() >= backup.number
-        || backup.number > stored_backups.last_started_number
+        || catalog.highest_number() >= backup.number
+        || backup.number > catalog.last_started_number
     {
         return Ok(Err(ClusterRejection::BackupSuperseded));
     }
-    stored_backups.retained.push(backup.clone());
-    let surplus_count = stored_backups
-        .retained
-        .len()
-        .saturating_sub(BACKUPS_RETAINED);
-    stored_backups.retained.drain(..surplus_count);
-    save_backups(txn.table, &stored_backups)?;
+    catalog.retained.push(backup.clone());
+    let surplus_count = catalog.retained.len().saturating_sub(BACKUPS_RETAINED);
+    catalog.retained.drain(..surplus_count);
+    save_backup_catalog(txn.table, &catalog)?;
     Ok(Ok(ClusterSuccess::Done))
 }
 
@@ -168,7 +165,7 @@ pub(super) fn finish_backup_in_series(
     finished_backup: &FinishedBackup,
 ) -> Result<ClusterReply, TableError> {
     let BackupSeries {
-        backups: mut stored_backups,
+        backups: mut catalog,
         mut full_backups,
     } = load_backup_series(txn.table)?;
     let FinishedBackup {
@@ -180,18 +177,18 @@ pub(super) fn finish_backup_in_series(
     let is_still_current = match lost_disks {
         Some(_) => {
             backup.number == full_backups.last_started_number
-                && stored_backups
+                && catalog
                     .retained
                     .iter()
                     .all(|retained_backup| retained_backup.number != backup.number)
         }
         None => {
-            backup.number > stored_backups.highest_number()
+            backup.number > catalog.highest_number()
                 && *series_id == full_backups.series_id
                 && *series_id != 0
         }
     };
-    if !is_still_current || backup.number > stored_backups.last_started_number {
+    if !is_still_current || backup.number > catalog.last_started_number {
         return Ok(Err(ClusterRejection::BackupSuperseded));
     }
     if let Some(lost_disk_ids) = lost_disks {
@@ -220,18 +217,16 @@ pub(super) fn finish_backup_in_series(
             .sum::<u128>()
     };
     let is_newest = full_backups.series_id != *series_id
-        || stored_backups.newest().is_none_or(|newest_backup| {
+        || catalog.newest().is_none_or(|newest_backup| {
             sum_of_log_indexes(newest_backup) <= sum_of_log_indexes(backup)
         });
     full_backups.series_id = *series_id;
-    stored_backups.retained.push(backup.clone());
+    catalog.retained.push(backup.clone());
     if !is_newest {
-        let last_position = stored_backups.retained.len() - 1;
-        stored_backups
-            .retained
-            .swap(last_position - 1, last_position);
+        let last_position = catalog.retained.len() - 1;
+        catalog.retained.swap(last_position - 1, last_position);
     }
-    if let Some((_, older_backups)) = stored_backups.retained.split_last_mut() {
+    if let Some((_, older_backups)) = catalog.retained.split_last_mut() {
         older_backups
             .iter_mut()
             .for_each(|older_backup| older_backup.applied_indexes = Vec::new());
@@ -239,11 +234,11 @@ pub(super) fn finish_backup_in_series(
     let expired_count = count_expired_full_backups(&full_backups.retained, *retention_start_ms);
     full_backups.retained.drain(..expired_count);
     if let Some(oldest_full_backup) = full_backups.retained.first().filter(|_| expired_count > 0) {
-        stored_backups.retained.retain(|retained_backup| {
+        catalog.retained.retain(|retained_backup| {
             retained_backup.number > oldest_full_backup.started_after_number
         });
     }
-    save_backups(txn.table, &stored_backups)?;
+    save_backup_catalog(txn.table, &catalog)?;
     save_full_backups(txn.table, &full_backups)?;
     Ok(Ok(ClusterSuccess::Done))
 }

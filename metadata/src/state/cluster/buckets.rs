@@ -70,9 +70,9 @@ pub(super) fn create(
         return Ok(Err(ClusterRejection::TooManyBuckets));
     }
     txn.counters.last_bucket_id += 1;
-    let id = BucketId(txn.counters.last_bucket_id);
+    let bucket_id = BucketId(txn.counters.last_bucket_id);
     let bucket = Bucket {
-        id,
+        id: bucket_id,
         name: name.clone(),
         owner: owner_access_key.to_owned(),
         created_ms,
@@ -85,7 +85,7 @@ pub(super) fn create(
             closing_round: 0,
         },
     )?;
-    settings::save_settings(txn, id, initial_settings)?;
+    settings::save_settings(txn, bucket_id, initial_settings)?;
     index_and_count_bucket(txn, &bucket)?;
     txn.bump_config_version()?;
     Ok(Ok(ClusterSuccess::Bucket(bucket)))
@@ -133,8 +133,8 @@ pub(super) fn close_for_removal(
             deletion_attempt: row.closing_round,
         }));
     }
-    txn.counters.last_bucket_closing_round += 1;
-    row.closing_round = txn.counters.last_bucket_closing_round;
+    txn.counters.last_bucket_deletion_attempt += 1;
+    row.closing_round = txn.counters.last_bucket_deletion_attempt;
     row.bucket.state = BucketState::Closing;
     save_bucket_row(txn, &row)?;
     txn.append_fence(&Fence::BucketClosed(bucket_id))?;
@@ -147,13 +147,13 @@ pub(super) fn close_for_removal(
 pub(super) fn remove_or_reopen(
     txn: &mut ClusterTxn<'_>,
     bucket_id: BucketId,
-    closing_round: u64,
+    deletion_attempt: u64,
     is_empty: bool,
 ) -> Result<ClusterReply, TableError> {
     let Some(mut row) = find_by_id(txn, bucket_id)? else {
         return Ok(Err(ClusterRejection::NoSuchBucket));
     };
-    if row.bucket.state != BucketState::Closing || row.closing_round != closing_round {
+    if row.bucket.state != BucketState::Closing || row.closing_round != deletion_attempt {
         return Ok(Err(ClusterRejection::DeletionAttemptSuperseded));
     }
     if is_empty {
@@ -189,7 +189,7 @@ pub(super) fn transfer_ownership(
 
 /// Calls `index_and_count_bucket` for every bucket. This is needed when the feature level is raised
 /// to `CONFIG_ENTRIES_LEVEL`, because buckets are not indexed or counted below that level.
-pub(super) fn add_all_to_id_index(txn: &mut ClusterTxn<'_>) -> Result<(), TableError> {
+pub(super) fn index_and_count_all(txn: &mut ClusterTxn<'_>) -> Result<(), TableError> {
     scan_buckets(txn.table, |_| true)?
         .iter()
         .try_for_each(|row| index_and_count_bucket(txn, &row.bucket))

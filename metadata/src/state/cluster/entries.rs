@@ -139,7 +139,7 @@ impl ClusterTxn<'_> {
             keys::state_with_number(tag::CONFIG_LOG, config_version),
             &changed_keys,
         )?;
-        let mut expired_keys = Vec::new();
+        let mut expired_log_row_keys = Vec::new();
         rows::scan_prefix(
             self.table,
             Space::State,
@@ -149,11 +149,11 @@ impl ClusterTxn<'_> {
                 if parse_key_number(key)? + CONFIG_LOG_VERSIONS > config_version {
                     return Ok(ScanControl::Stop);
                 }
-                expired_keys.push(key.to_vec());
+                expired_log_row_keys.push(key.to_vec());
                 Ok(ScanControl::Continue)
             },
         )?;
-        for key in expired_keys {
+        for key in expired_log_row_keys {
             self.table.remove(Space::State, &key);
         }
         Ok(())

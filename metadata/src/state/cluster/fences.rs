@@ -18,7 +18,10 @@ pub fn pending_fences(
     group_id: MetaGroupId,
     max_fences: usize,
 ) -> Result<Vec<(u64, Fence)>, TableError> {
-    let start_key = keys::state_with_number(tag::FENCE, last_committed_fence(table, group_id)? + 1);
+    let start_key = keys::state_with_number(
+        tag::FENCE,
+        last_committed_fence_number(table, group_id)? + 1,
+    );
     let mut fences = Vec::new();
     rows::scan_prefix(
         table,
@@ -37,7 +40,7 @@ pub fn pending_fences(
 }
 
 /// Returns the number of the last fence that `group_id` has committed.
-pub(super) fn last_committed_fence(
+pub(super) fn last_committed_fence_number(
     table: &dyn Table,
     group_id: MetaGroupId,
 ) -> Result<u64, TableError> {
@@ -50,7 +53,7 @@ pub(super) fn last_committed_fence(
 ///
 /// Returns the first group for which forwarding cannot resume, if any. Such a group is either ahead
 /// of group 0, or needs fences that group 0 has already discarded.
-pub fn resume_fences(
+pub fn resume_fence_forwarding(
     table: &mut dyn TableMut,
     last_fence_by_group: &[(MetaGroupId, u64)],
 ) -> Result<Option<MetaGroupId>, TableError> {
@@ -86,29 +89,29 @@ pub fn resume_fences(
     Ok(None)
 }
 
-/// Records that `group` has committed all fences up to `fence_number`, and discards the fences that
+/// Records that `group_id` has committed all fences up to `fence_number`, and discards the fences that
 /// all groups have committed.
 pub(super) fn mark_fences_committed(
     txn: &mut ClusterTxn<'_>,
-    group: MetaGroupId,
+    group_id: MetaGroupId,
     fence_number: u64,
 ) -> Result<ClusterReply, TableError> {
     let group_count = splitting::object_group_count(txn.table)?;
     let fence_number = fence_number.min(txn.counters.last_fence_number);
-    if !(1..=group_count).contains(&group.0)
-        || fence_number <= last_committed_fence(txn.table, group)?
+    if !(1..=group_count).contains(&group_id.0)
+        || fence_number <= last_committed_fence_number(txn.table, group_id)?
     {
         return Ok(Ok(ClusterSuccess::Done));
     }
     rows::put(
         txn.table,
         Space::State,
-        keys::last_committed_fence(group),
+        keys::last_committed_fence(group_id),
         &fence_number,
     )?;
     let mut min_committed_number = fence_number;
     for other_group_id in 1..=group_count {
-        min_committed_number = min_committed_number.min(last_committed_fence(
+        min_committed_number = min_committed_number.min(last_committed_fence_number(
             txn.table,
             MetaGroupId(other_group_id),
         )?);

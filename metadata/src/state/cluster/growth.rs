@@ -275,7 +275,7 @@ pub(super) fn set_rebalance_rate(
 }
 
 /// Returns the rebalance rate last set by an operator, or the default.
-pub fn rebalance_rate(table: &dyn Table) -> Result<RebalanceRate, TableError> {
+pub fn load_rebalance_rate(table: &dyn Table) -> Result<RebalanceRate, TableError> {
     Ok(rows::get(table, Space::State, &keys::state(tag::REBALANCE_RATE))?.unwrap_or_default())
 }
 

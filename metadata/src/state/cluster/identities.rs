@@ -102,11 +102,11 @@ fn check_config_limits(
     let document_sizes = written_documents
         .clone()
         .map(|(name, text)| name.len() + text.len());
-    let is_too_large = document_sizes
+    let has_oversized_document = document_sizes
         .clone()
         .any(|bytes| bytes > IAM_DOCUMENT_BYTES_MAX);
     if txn.tracks_config_entries() {
-        if is_too_large {
+        if has_oversized_document {
             return Ok(Some(ClusterRejection::IdentityTooLarge));
         }
         let document_keys = written_documents.map(|(name, _)| ConfigKey::IamDocument(name.clone()));
@@ -129,6 +129,6 @@ fn check_config_limits(
     }
     let added_bytes = document_sizes.sum::<usize>().saturating_sub(replaced_bytes);
     let is_within_limit =
-        !is_too_large && settings::config_fits_in_message(txn.table, added_bytes)?;
+        !has_oversized_document && settings::config_fits_in_message(txn.table, added_bytes)?;
     Ok((!is_within_limit).then_some(ClusterRejection::ConfigTooLarge))
 }

@@ -28,16 +28,16 @@ mod splitting;
 mod users;
 
 pub use backups::{
-    last_backup_before_restore, load_backup_series, load_backups, reset_series_after_restore,
+    last_backup_before_restore, load_backup_catalog, load_backup_series, reset_series_after_restore,
 };
 pub use config::{
     cluster_config, cluster_config_from_base, config_page, config_updates, key_slots_batch,
 };
-pub use fences::{pending_fences, resume_fences};
-pub use growth::{rebalance_rate, removed_ids, was_any_id_removed};
+pub use fences::{pending_fences, resume_fence_forwarding};
+pub use growth::{load_rebalance_rate, removed_ids, was_any_id_removed};
 pub use locations::load_locations;
 pub use restored::prepare_restored_state;
-pub use splitting::load_splits;
+pub use splitting::load_split_status;
 
 use super::keys::{self, tag};
 use super::rows;
@@ -76,7 +76,7 @@ pub fn apply_cluster_command(
 ) -> Result<ClusterOutcome, TableError> {
     if let Some(command_id) = command_id
         && let Some(recorded_outcome) =
-            rows::get(table, Space::Replies, &keys::command(command_id))?
+            rows::get(table, Space::Replies, &keys::encode_command_id(command_id))?
     {
         return Ok(recorded_outcome);
     }
@@ -107,7 +107,7 @@ pub fn apply_cluster_command(
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ClusterOverview {
     /// `None` before bootstrap.
-    pub cluster: Option<ClusterId>,
+    pub cluster_id: Option<ClusterId>,
     pub object_groups: Vec<MetaGroupId>,
     /// Active leases, each with its holder's name.
     pub leases: Vec<(LeaseId, String)>,
@@ -115,7 +115,7 @@ pub struct ClusterOverview {
     pub groups_with_pending_fences: Vec<MetaGroupId>,
     pub last_fence_number: u64,
     /// The number of the last fence that each object metadata group (1..n) has committed.
-    pub committed_fences: Vec<(MetaGroupId, u64)>,
+    pub committed_fence_numbers: Vec<(MetaGroupId, u64)>,
     /// A random id that changes when the metadata is reset or restored. Storage nodes use it to
     /// detect those events.
     pub state_mark: Option<StateMark>,
@@ -134,13 +134,17 @@ pub fn cluster_overview(table: &dyn Table) -> Result<ClusterOverview, TableError
         .map(MetaGroupId)
         .collect();
     let last_fence_number = ClusterCounters::load(table)?.last_fence_number;
-    let read_last_committed =
-        |&group_id: &MetaGroupId| Ok((group_id, fences::last_committed_fence(table, group_id)?));
-    let committed_fences = object_groups
+    let read_last_committed = |&group_id: &MetaGroupId| {
+        Ok((
+            group_id,
+            fences::last_committed_fence_number(table, group_id)?,
+        ))
+    };
+    let committed_fence_numbers = object_groups
         .iter()
         .map(read_last_committed)
         .collect::<Result<Vec<_>, TableError>>()?;
-    let groups_with_pending_fences = committed_fences
+    let groups_with_pending_fences = committed_fence_numbers
         .iter()
         .filter(|(_, last_committed)| *last_committed < last_fence_number)
         .map(|(group_id, _)| *group_id)
@@ -150,23 +154,23 @@ pub fn cluster_overview(table: &dyn Table) -> Result<ClusterOverview, TableError
         leases.push((LeaseId(parse_key_number(key)?), holder_name));
         Ok(())
     })?;
-    let cluster_id = ClusterIdentity::load(table)?.map(|identity| identity.cluster);
-    let (state_mark, feature_level, scrub_request_number) = (
+    let cluster_id = ClusterIdentity::load(table)?.map(|identity| identity.cluster_id);
+    let (state_mark, feature_level, last_scrub_request_number) = (
         bootstrap_mark::load_mark(table)?,
         cluster_level(table)?,
         load_scrub_request_number(table)?,
     );
     let time_ms = settings::cluster_time_ms(table)?;
     Ok(ClusterOverview {
-        cluster: cluster_id,
+        cluster_id,
         object_groups,
         leases,
         groups_with_pending_fences,
         last_fence_number,
-        committed_fences,
+        committed_fence_numbers,
         state_mark,
         feature_level,
-        last_scrub_request: scrub_request_number,
+        last_scrub_request: last_scrub_request_number,
         time_ms,
     })
 }
@@ -235,15 +239,21 @@ impl<'a> ClusterTxn<'a> {
             }
             ClusterCommand::CreateBucket {
                 name,
-                owner,
+                owner_access_key,
                 created_ms,
-            } => buckets::create(self, name, owner, *created_ms, &BucketSettings::default()),
+            } => buckets::create(
+                self,
+                name,
+                owner_access_key,
+                *created_ms,
+                &BucketSettings::default(),
+            ),
             ClusterCommand::CreateBucketWithSettings {
                 name,
-                owner,
+                owner_access_key,
                 created_ms,
                 settings,
-            } => buckets::create(self, name, owner, *created_ms, settings),
+            } => buckets::create(self, name, owner_access_key, *created_ms, settings),
             ClusterCommand::ChangeBucket { bucket, change } => {
                 buckets::change_settings(self, *bucket, change)
             }
@@ -252,13 +262,13 @@ impl<'a> ClusterTxn<'a> {
             }
             ClusterCommand::DistributeQuota {
                 bucket,
-                quota,
+                expected_quota,
                 expected_revision,
                 shares,
             } => buckets::check_and_distribute_quota(
                 self,
                 *bucket,
-                *quota,
+                *expected_quota,
                 *expected_revision,
                 shares,
             ),
@@ -266,16 +276,17 @@ impl<'a> ClusterTxn<'a> {
             ClusterCommand::CloseBucket { bucket } => buckets::close_for_removal(self, *bucket),
             ClusterCommand::FinishCloseBucket {
                 bucket,
-                deletion_attempt: closing_round,
+                deletion_attempt,
                 is_empty,
-            } => buckets::remove_or_reopen(self, *bucket, *closing_round, *is_empty),
+            } => buckets::remove_or_reopen(self, *bucket, *deletion_attempt, *is_empty),
             ClusterCommand::PutUser { user } => self.put_user(user),
             ClusterCommand::RemoveUser { access_key } => self.remove_user(access_key),
             ClusterCommand::GrantLease { holder } => self.grant_lease(holder),
             ClusterCommand::EndLease { lease } => self.end_lease(*lease),
-            ClusterCommand::FenceDone { group, number } => {
-                fences::mark_fences_committed(self, *group, *number)
-            }
+            ClusterCommand::FenceDone {
+                group,
+                fence_number,
+            } => fences::mark_fences_committed(self, *group, *fence_number),
             ClusterCommand::ReplaceDisk { node, disk } => {
                 replaced::assign_replacement_id(self, *node, *disk)
             }
@@ -283,11 +294,11 @@ impl<'a> ClusterTxn<'a> {
                 map::mark_slots_repaired(self, *disk, *epoch, slots)
             }
             ClusterCommand::SetStateMark {
-                expected_mark,
+                expected_mark_id,
                 state_mark,
-            } => bootstrap_mark::compare_and_swap_mark(self, *expected_mark, *state_mark),
+            } => bootstrap_mark::compare_and_swap_mark(self, *expected_mark_id, *state_mark),
             ClusterCommand::StartBackup { last_known_number } => {
-                backups::start(self, *last_known_number)
+                backups::start_backup(self, *last_known_number)
             }
             ClusterCommand::FinishBackup { backup } => {
                 backups::finish_standalone_backup(self, backup)
@@ -352,7 +363,7 @@ impl<'a> ClusterTxn<'a> {
         root_user: Option<&User>,
     ) -> Result<ClusterReply, TableError> {
         match ClusterIdentity::load(self.table)? {
-            Some(existing_identity) if existing_identity.cluster == cluster_id => {
+            Some(existing_identity) if existing_identity.cluster_id == cluster_id => {
                 return Ok(Ok(ClusterSuccess::Done));
             }
             Some(_) => return Ok(Err(ClusterRejection::WrongBootstrapState)),
@@ -362,7 +373,7 @@ impl<'a> ClusterTxn<'a> {
             return Ok(Err(ClusterRejection::InvalidGroupCount));
         }
         let identity = ClusterIdentity {
-            cluster: cluster_id,
+            cluster_id,
             initial_object_group_count: object_group_count,
         };
         rows::put(
@@ -394,7 +405,7 @@ impl<'a> ClusterTxn<'a> {
             )?;
             if self.tracks_config_entries() && !was_tracking_entries {
                 self.init_entry_count()?;
-                buckets::add_all_to_id_index(self)?;
+                buckets::index_and_count_all(self)?;
             }
             if ClusterIdentity::load(self.table)?.is_some() {
                 self.bump_config_version()?;
@@ -496,13 +507,13 @@ impl<'a> ClusterTxn<'a> {
         rows::put(
             self.table,
             Space::Replies,
-            keys::command(command_id),
+            keys::encode_command_id(command_id),
             outcome,
         )?;
         self.table.put(
             Space::State,
             keys::state_with_number(tag::REPLY_ORDER, reply_number),
-            keys::command(command_id),
+            keys::encode_command_id(command_id),
         );
         if let Some(oldest_number) = reply_number.checked_sub(RECORDED_REPLIES_MAX) {
             let order_key = keys::state_with_number(tag::REPLY_ORDER, oldest_number);
@@ -521,7 +532,7 @@ fn load_scrub_request_number(table: &dyn Table) -> Result<u64, TableError> {
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct ClusterIdentity {
-    cluster: ClusterId,
+    cluster_id: ClusterId,
     initial_object_group_count: u16,
 }
 
@@ -533,7 +544,7 @@ impl ClusterIdentity {
     /// object keys. The slots are assigned round-robin.
     fn initial_key_slot_owners(&self) -> Vec<MetaGroupId> {
         (0..KEY_SLOTS)
-            .map(|slot| MetaGroupId(slot % self.initial_object_group_count + 1))
+            .map(|key_slot| MetaGroupId(key_slot % self.initial_object_group_count + 1))
             .collect()
     }
 }
@@ -545,7 +556,7 @@ struct ClusterCounters {
     last_bucket_id: u64,
     last_lease_id: u64,
     last_fence_number: u64,
-    last_bucket_closing_round: u64,
+    last_bucket_deletion_attempt: u64,
     recorded_reply_count: u64,
 }
 

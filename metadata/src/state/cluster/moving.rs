@@ -21,7 +21,7 @@ pub(super) fn start_move(
     }
     // A group cannot move during a split, because the new group must start on the same replicas as
     // the group being split.
-    if let Some(split) = splitting::load_splits(txn.table)?.current_split
+    if let Some(split) = splitting::load_split_status(txn.table)?.current_split
         && [split.parent, split.child].contains(&group)
     {
         return Ok(Err(ClusterRejection::SplitInProgress(split.parent)));

@@ -47,25 +47,25 @@ pub fn prepare_restored_state(
 ) -> Result<(), TableError> {
     let skip_ahead =
         |counter: u64| (counter + ID_GAP).max(now_s.saturating_mul(IDS_PER_SECOND_MAX));
-    let mut stored_backups = backups::load_backups(table)?;
-    stored_backups.last_started_number = stored_backups
+    let mut backup_catalog = backups::load_backup_catalog(table)?;
+    backup_catalog.last_started_number = backup_catalog
         .last_started_number
         .max(used_ids.highest_backup_number);
     if let Some(backup) = backup {
-        stored_backups.last_started_number = stored_backups.last_started_number.max(backup.number);
-        stored_backups
+        backup_catalog.last_started_number = backup_catalog.last_started_number.max(backup.number);
+        backup_catalog
             .retained
             .retain(|retained_backup| retained_backup.number < backup.number);
-        stored_backups.retained.push(backup);
+        backup_catalog.retained.push(backup);
     } else {
-        stored_backups.last_started_number += BACKUP_NUMBER_GAP;
+        backup_catalog.last_started_number += BACKUP_NUMBER_GAP;
     }
-    backups::save_backups(table, &stored_backups)?;
+    backups::save_backup_catalog(table, &backup_catalog)?;
     rows::put(
         table,
         Space::State,
         keys::state(tag::LAST_BACKUP_BEFORE_RESTORE),
-        &stored_backups.last_started_number,
+        &backup_catalog.last_started_number,
     )?;
 
     // Remove the state mark, a random id that identifies this instance of the metadata, so that
@@ -88,7 +88,8 @@ pub fn prepare_restored_state(
     let lease_counter = txn.counters.last_lease_id.max(used_ids.highest_lease_id.0) + LEASE_ID_GAP;
     txn.counters.last_lease_id = lease_counter.max(now_s.saturating_mul(IDS_PER_SECOND_MAX));
     txn.counters.last_bucket_id = skip_ahead(txn.counters.last_bucket_id);
-    txn.counters.last_bucket_closing_round = skip_ahead(txn.counters.last_bucket_closing_round);
+    txn.counters.last_bucket_deletion_attempt =
+        skip_ahead(txn.counters.last_bucket_deletion_attempt);
     txn.counters.config_version.0 = skip_ahead(txn.counters.config_version.0);
     txn.bump_config_version()?;
     // Nodes remember the number of the last scrub request that they served, so skip past it.
@@ -128,12 +129,12 @@ fn record_disk_replacements(
     let replaced_disk_ids: BTreeSet<DiskId> =
         replaced::find_replacements(txn.table, &disk_ids_in_map)?
             .into_iter()
-            .map(|(lost_disk, _)| lost_disk)
+            .map(|(lost_disk_id, _)| lost_disk_id)
             .collect();
-    for node in node_ids {
+    for node_id in node_ids {
         let is_missing =
             |id: &DiskId| !present_disk_ids.contains(id) && !replaced_disk_ids.contains(id);
-        let is_missing_on_node = |id: &DiskId| map.node_of(*id) == Some(node) && is_missing(id);
+        let is_missing_on_node = |id: &DiskId| map.node_of(*id) == Some(node_id) && is_missing(id);
         let lost_disk_ids: Vec<DiskId> = map
             .disks
             .keys()
@@ -144,14 +145,14 @@ fn record_disk_replacements(
             |id: &DiskId| *id >= replaced::FIRST_REPLACEMENT_DISK_ID && !map.disks.contains_key(id);
         let new_disks = present_disks
             .iter()
-            .filter(|(disk_node_id, id)| *disk_node_id == node && is_new(id));
+            .filter(|(disk_node_id, id)| *disk_node_id == node_id && is_new(id));
         let new_disk_ids: Vec<DiskId> = new_disks.map(|(_, id)| *id).collect();
-        if let ([lost_disk], [replacement_disk]) = (&lost_disk_ids[..], &new_disk_ids[..]) {
+        if let ([lost_disk_id], [replacement_disk_id]) = (&lost_disk_ids[..], &new_disk_ids[..]) {
             rows::put(
                 txn.table,
                 Space::State,
-                keys::replaced_disk(*lost_disk),
-                replacement_disk,
+                keys::replaced_disk(*lost_disk_id),
+                replacement_disk_id,
             )?;
         }
     }

@@ -33,7 +33,7 @@ pub(super) fn distribute_quota(
     let has_share = |group_id| {
         shares
             .iter()
-            .any(|(share_group, _)| *share_group == group_id)
+            .any(|(share_group_id, _)| *share_group_id == group_id)
     };
     if base_revision < stored_revision
         || (has_any_group_split && !(1..=object_group_count).map(MetaGroupId).all(has_share))

@@ -23,15 +23,15 @@ use tenfour_types::{ConfigVersion, MetaGroupId};
 /// The assignment of key slots to groups. Stored only after the first split.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 struct KeySlotAssignment {
-    group_by_key_slot: Vec<MetaGroupId>,
+    key_slot_owners: Vec<MetaGroupId>,
     split_history: SplitHistory,
 }
 
 /// The split in progress.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct SplitRow {
-    parent: MetaGroupId,
-    child: MetaGroupId,
+    parent_id: MetaGroupId,
+    child_id: MetaGroupId,
     /// The key slots that move to the child, sorted.
     moving_key_slots: Vec<u16>,
     /// Replicas whose copy of the parent's tables has caught up with the parent's log. They keep
@@ -47,11 +47,11 @@ fn load_slot_assignment(table: &dyn Table) -> Result<KeySlotAssignment, TableErr
     {
         return Ok(assignment);
     }
-    let group_by_key_slot = ClusterIdentity::load(table)?
+    let key_slot_owners = ClusterIdentity::load(table)?
         .map(|identity| identity.initial_key_slot_owners())
         .unwrap_or_default();
     Ok(KeySlotAssignment {
-        group_by_key_slot,
+        key_slot_owners,
         split_history: SplitHistory::default(),
     })
 }
@@ -61,10 +61,10 @@ pub(super) fn key_slot_owners_and_split_history(
     table: &dyn Table,
 ) -> Result<(Vec<MetaGroupId>, SplitHistory), TableError> {
     let KeySlotAssignment {
-        group_by_key_slot,
+        key_slot_owners,
         split_history,
     } = load_slot_assignment(table)?;
-    Ok((group_by_key_slot, split_history))
+    Ok((key_slot_owners, split_history))
 }
 
 /// Returns the number of metadata groups that hold objects, which is all but group 0. They are
@@ -98,14 +98,15 @@ fn save_split_row(txn: &mut ClusterTxn<'_>, row: &SplitRow) -> Result<ClusterRep
 }
 
 /// Returns the split in progress and the threshold for automatic splits.
-pub fn load_splits(table: &dyn Table) -> Result<SplitStatus, TableError> {
+pub fn load_split_status(table: &dyn Table) -> Result<SplitStatus, TableError> {
     let configured_split_threshold: Option<u64> =
         rows::get(table, Space::State, &keys::state(tag::SPLIT_THRESHOLD))?;
-    let objects_max = Some(configured_split_threshold.unwrap_or(SPLIT_THRESHOLD_OBJECTS_DEFAULT))
-        .filter(|limit| *limit > 0);
+    let split_threshold_objects =
+        Some(configured_split_threshold.unwrap_or(SPLIT_THRESHOLD_OBJECTS_DEFAULT))
+            .filter(|limit| *limit > 0);
     let Some(SplitRow {
-        parent,
-        child,
+        parent_id,
+        child_id,
         replicas_with_copy,
         split_fence_number,
         ..
@@ -113,11 +114,11 @@ pub fn load_splits(table: &dyn Table) -> Result<SplitStatus, TableError> {
     else {
         return Ok(SplitStatus {
             current_split: None,
-            objects_max,
+            objects_max: split_threshold_objects,
         });
     };
     let child_last_fence_number: Option<u64> =
-        rows::get(table, Space::State, &keys::last_committed_fence(child))?;
+        rows::get(table, Space::State, &keys::last_committed_fence(child_id))?;
     let phase = match split_fence_number {
         None => SplitPhase::Copying,
         // The child has committed a fence that follows the split fence. This proves that a majority
@@ -127,26 +128,26 @@ pub fn load_splits(table: &dyn Table) -> Result<SplitStatus, TableError> {
     };
     Ok(SplitStatus {
         current_split: Some(Split {
-            parent,
-            child,
+            parent: parent_id,
+            child: child_id,
             phase,
             replicas_with_copy,
         }),
-        objects_max,
+        objects_max: split_threshold_objects,
     })
 }
 
 pub(super) fn start(
     txn: &mut ClusterTxn<'_>,
-    parent: MetaGroupId,
+    parent_id: MetaGroupId,
 ) -> Result<ClusterReply, TableError> {
     if let Some(row) = load_split_row(txn.table)? {
-        return Ok(Err(ClusterRejection::SplitInProgress(row.parent)));
+        return Ok(Err(ClusterRejection::SplitInProgress(row.parent_id)));
     }
     let (
         current_group_count,
         KeySlotAssignment {
-            group_by_key_slot, ..
+            key_slot_owners, ..
         },
     ) = (
         object_group_count(txn.table)?,
@@ -156,40 +157,40 @@ pub(super) fn start(
         return Ok(Err(ClusterRejection::InvalidGroupCount));
     }
     let parent_slots = (0..)
-        .zip(&group_by_key_slot)
-        .filter(|(_, group_id)| **group_id == parent)
+        .zip(&key_slot_owners)
+        .filter(|(_, group_id)| **group_id == parent_id)
         .map(|(slot, _)| slot);
     let moving_key_slots: Vec<u16> = parent_slots.skip(1).step_by(2).collect();
     if moving_key_slots.is_empty() {
-        return Ok(Err(ClusterRejection::CannotSplit(parent)));
+        return Ok(Err(ClusterRejection::CannotSplit(parent_id)));
     }
-    if locations::is_group_moving(txn.table, parent)? {
-        return Ok(Err(ClusterRejection::MoveInProgress(parent)));
+    if locations::is_group_moving(txn.table, parent_id)? {
+        return Ok(Err(ClusterRejection::MoveInProgress(parent_id)));
     }
-    let child = MetaGroupId(current_group_count + 1);
+    let child_id = MetaGroupId(current_group_count + 1);
     txn.append_fence(&Fence::SplitStarted {
-        parent,
-        child,
+        parent: parent_id,
+        child: child_id,
         moving_key_slots: moving_key_slots.clone(),
     })?;
     let row = SplitRow {
-        parent,
-        child,
+        parent_id,
+        child_id,
         moving_key_slots,
         replicas_with_copy: BTreeSet::new(),
         split_fence_number: None,
     };
-    Ok(save_split_row(txn, &row)?.map(|_| ClusterSuccess::ChildGroup(child)))
+    Ok(save_split_row(txn, &row)?.map(|_| ClusterSuccess::ChildGroup(child_id)))
 }
 
 /// Records whether a replica has an up-to-date copy of the group being split.
 pub(super) fn record_copy_status(
     txn: &mut ClusterTxn<'_>,
-    child: MetaGroupId,
+    child_id: MetaGroupId,
     replica_id: u64,
     has_copy: bool,
 ) -> Result<ClusterReply, TableError> {
-    let Some(mut row) = cancellable_split(txn.table, child)? else {
+    let Some(mut row) = load_cancellable_split(txn.table, child_id)? else {
         return Ok(Ok(ClusterSuccess::Done));
     };
     if has_copy {
@@ -200,48 +201,53 @@ pub(super) fn record_copy_status(
     save_split_row(txn, &row)
 }
 
-/// Returns the split that creates `child`, if it can still be cancelled.
-fn cancellable_split(
+/// Returns the split that creates `child_id`, if it can still be cancelled.
+fn load_cancellable_split(
     table: &dyn Table,
-    child: MetaGroupId,
+    child_id: MetaGroupId,
 ) -> Result<Option<SplitRow>, TableError> {
-    Ok(load_split_row(table)?.filter(|row| row.child == child && row.split_fence_number.is_none()))
+    Ok(load_split_row(table)?
+        .filter(|row| row.child_id == child_id && row.split_fence_number.is_none()))
 }
 
 /// Transfers half of the parent's key slots to the child. `voter_ids` are the parent's voters. Does
 /// nothing unless all of them have a copy of the parent's tables.
 pub(super) fn divide_key_slots(
     txn: &mut ClusterTxn<'_>,
-    child: MetaGroupId,
+    child_id: MetaGroupId,
     voter_ids: &BTreeSet<u64>,
 ) -> Result<ClusterReply, TableError> {
     // Recheck the voters: one may have lost its copy since the command was proposed.
     let all_voters_have_copy =
         |row: &SplitRow| !voter_ids.is_empty() && voter_ids.is_subset(&row.replicas_with_copy);
-    let Some(mut row) = cancellable_split(txn.table, child)?.filter(all_voters_have_copy) else {
+    let Some(mut row) = load_cancellable_split(txn.table, child_id)?.filter(all_voters_have_copy)
+    else {
         return Ok(Ok(ClusterSuccess::Done));
     };
     let mut assignment = load_slot_assignment(txn.table)?;
-    for (slot, owner_group_id) in (0..).zip(&mut assignment.group_by_key_slot) {
+    for (slot, owner_group_id) in (0..).zip(&mut assignment.key_slot_owners) {
         if row.moving_key_slots.binary_search(&slot).is_ok() {
-            *owner_group_id = child;
+            *owner_group_id = child_id;
         }
     }
     let split_version = ConfigVersion(txn.counters.config_version.0 + 1);
     assignment.split_history.last_split_version = split_version;
-    assignment.split_history.parents.insert(child, row.parent);
-    let (parent, key_slot_owners) = (row.parent, assignment.group_by_key_slot.clone());
+    assignment
+        .split_history
+        .parents
+        .insert(child_id, row.parent_id);
+    let (parent_id, key_slot_owners) = (row.parent_id, assignment.key_slot_owners.clone());
     let fence = if txn.cluster_feature_level >= SPLIT_QUOTA_SHARES_LEVEL {
         Fence::SplitWithShares {
-            parent,
-            child,
+            parent: parent_id,
+            child: child_id,
             key_slot_owners,
             config_version: split_version,
         }
     } else {
         Fence::Split {
-            parent,
-            child,
+            parent: parent_id,
+            child: child_id,
             key_slot_owners,
             config_version: split_version,
         }
@@ -252,11 +258,11 @@ pub(super) fn divide_key_slots(
     rows::put(
         txn.table,
         Space::State,
-        keys::last_committed_fence(child),
+        keys::last_committed_fence(child_id),
         &txn.counters.last_fence_number,
     )?;
     txn.set_entry(ConfigKey::KeySlots, Some(&assignment))?;
-    locations::inherit_parent_location(txn, parent, child)?;
+    locations::inherit_parent_location(txn, parent_id, child_id)?;
     // The version bump appends another fence, which will be the child's first. The new version also
     // announces the split to all other processes.
     txn.bump_config_version()?;
@@ -267,10 +273,10 @@ pub(super) fn divide_key_slots(
 /// to the other.
 pub(super) fn finish_split(
     txn: &mut ClusterTxn<'_>,
-    child: MetaGroupId,
+    child_id: MetaGroupId,
 ) -> Result<ClusterReply, TableError> {
     if load_split_row(txn.table)?
-        .is_some_and(|row| row.child == child && row.split_fence_number.is_some())
+        .is_some_and(|row| row.child_id == child_id && row.split_fence_number.is_some())
     {
         txn.table
             .remove(Space::State, &keys::state(tag::PENDING_SPLIT));
@@ -286,7 +292,9 @@ pub(super) fn cancel_split(txn: &mut ClusterTxn<'_>) -> Result<ClusterReply, Tab
     };
     txn.table
         .remove(Space::State, &keys::state(tag::PENDING_SPLIT));
-    txn.append_fence(&Fence::SplitCancelled { parent: row.parent })?;
+    txn.append_fence(&Fence::SplitCancelled {
+        parent: row.parent_id,
+    })?;
     Ok(Ok(ClusterSuccess::Done))
 }
 

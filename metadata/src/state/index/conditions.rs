@@ -17,7 +17,9 @@ pub(super) fn check_precondition(
         }
         (Precondition::Absent, Some(_)) | (Precondition::Version(_), None) => false,
         (Precondition::Match(etags), Some(manifest_head)) => etags.contains(&manifest_head.etag),
-        (Precondition::Version(version), Some(manifest_head)) => manifest_head.version == *version,
+        (Precondition::Version(expected_version), Some(manifest_head)) => {
+            manifest_head.version == *expected_version
+        }
     };
     if is_satisfied {
         Ok(())

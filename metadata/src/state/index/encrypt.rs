@@ -89,8 +89,8 @@ fn group_extents_by_part(
     parts: &[PartRef],
 ) -> Result<Vec<Vec<Extent>>, IndexRejection> {
     let mut remaining_extents = extents.iter();
-    let take_part_extents = |part: &PartRef| {
-        let (mut part_extents, mut remaining_bytes) = (Vec::new(), part.bytes);
+    let take_part_extents = |part_ref: &PartRef| {
+        let (mut part_extents, mut remaining_bytes) = (Vec::new(), part_ref.bytes);
         while remaining_bytes > 0 {
             let extent = remaining_extents.next()?;
             remaining_bytes = remaining_bytes.checked_sub(extent.bytes.into())?;

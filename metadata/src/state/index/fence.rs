@@ -162,14 +162,14 @@ pub(super) fn apply(
         Fence::LeaseEnded(_) | Fence::Split { .. } | Fence::SplitWithShares { .. }
     ) && pins::any_pins_exist(txn.table)?
     {
-        let release_id = CommandId {
+        let release_command_id = CommandId {
             lease: LeaseId(0),
             sequence: fence_number,
         };
         let first_pin_key = keys::state(tag::PIN);
         queue_release(
             txn,
-            release_id,
+            release_command_id,
             1,
             ReleaseItem::StalePins {
                 next_row_key: first_pin_key,
@@ -224,7 +224,7 @@ fn prune_replies(
         return Ok(false);
     }
     let reply_key = |sequence| {
-        keys::command(CommandId {
+        keys::encode_command_id(CommandId {
             lease: lease_id,
             sequence,
         })
@@ -238,11 +238,12 @@ fn prune_replies(
             pruned_keys.push(key.to_vec());
             Ok(ScanControl::Continue)
         })?;
-    let last_pruned_id = pruned_keys
+    let last_pruned_command_id = pruned_keys
         .last()
         .filter(|_| pruned_keys.len() == REPLIES_PRUNED_PER_COMMAND_MAX)
-        .and_then(|key| keys::parse_command(key));
-    lease_row.replies_pruned_below = last_pruned_id.map_or(end_sequence, |id| id.sequence + 1);
+        .and_then(|key| keys::parse_command_id(key));
+    lease_row.replies_pruned_below =
+        last_pruned_command_id.map_or(end_sequence, |id| id.sequence + 1);
     for key in pruned_keys {
         txn.table.remove(Space::Replies, &key);
     }
@@ -281,11 +282,16 @@ fn end_lease(
             .get(evicted_position..=evicted_position)
             .unwrap_or_default()
         {
-            let release_id = CommandId {
+            let release_command_id = CommandId {
                 lease: LeaseId(0),
                 sequence: fence_number,
             };
-            queue_release(txn, release_id, 0, ReleaseItem::Lease(evicted_lease_id))?;
+            queue_release(
+                txn,
+                release_command_id,
+                0,
+                ReleaseItem::Lease(evicted_lease_id),
+            )?;
         }
     }
     Ok(())
@@ -321,13 +327,13 @@ fn record_slot_moves(
     if move_epochs.len() > RETAINED_MOVE_EPOCHS_MAX {
         let oldest_epoch = move_epochs.remove(0);
         txn.head.oldest_accepted_epoch = oldest_epoch;
-        let release_id = CommandId {
+        let release_command_id = CommandId {
             lease: LeaseId(0),
             sequence: fence_number,
         };
         queue_release(
             txn,
-            release_id,
+            release_command_id,
             0,
             ReleaseItem::PlacementSlotMoves(oldest_epoch),
         )?;

@@ -62,8 +62,8 @@ pub(super) fn query_import_state(
 ) -> Result<ImportState, TableError> {
     let mut state = ImportState::default();
     for key in object_keys.iter().take(LIST_KEYS_MAX) {
-        let find_version_id = |version| {
-            versions::find_version(table, (bucket_id, key), version)
+        let find_version_id = |version_ref| {
+            versions::find_version(table, (bucket_id, key), version_ref)
                 .map(|found_version| found_version.map(|version| version.row.attributes.id))
         };
         let newest_version_id = find_version_id(None)?;
@@ -104,10 +104,10 @@ pub(super) fn record_progress(
 ) -> Result<IndexReply, TableError> {
     // Ignore stale progress. A gateway that no longer runs the import may still report progress
     // after another gateway has finished the same pass over the source bucket.
-    let progress_order =
+    let progress_sort_key =
         |progress: &ImportProgress| (progress.pass_number, progress.copy_scan.is_done);
     if load_progress(table, bucket_id)?.is_none_or(|recorded_progress| {
-        progress_order(&recorded_progress) <= progress_order(progress)
+        progress_sort_key(&recorded_progress) <= progress_sort_key(progress)
     }) {
         rows::put(table, Space::State, progress_key(bucket_id), progress)?;
     }

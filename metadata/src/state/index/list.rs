@@ -47,13 +47,14 @@ pub(super) fn list_objects(
                     page.has_more = true;
                     return Ok(ScanControl::Stop);
                 }
-                let key = row_key
+                let object_key = row_key
                     .get(8..)
                     .and_then(|key| std::str::from_utf8(key).ok());
-                let key = key.ok_or_else(|| {
+                let object_key = object_key.ok_or_else(|| {
                     TableError::Corrupt("a row of the objects table has an invalid key".into())
                 })?;
-                if let Some(matched_common_prefix) = common_prefix(key, &request.prefix, delimiter)
+                if let Some(matched_common_prefix) =
+                    common_prefix(object_key, &request.prefix, delimiter)
                 {
                     seek_key = Some(keys::prefix_end(keys::object(
                         request.bucket,
@@ -63,7 +64,7 @@ pub(super) fn list_objects(
                         .push(ListEntry::CommonPrefix(matched_common_prefix.to_owned()));
                     return Ok(ScanControl::Stop);
                 }
-                page.entries.push(decode_list_entry(key, value)?);
+                page.entries.push(decode_list_entry(object_key, value)?);
                 Ok(ScanControl::Continue)
             },
         )?;

@@ -13,7 +13,7 @@ use crate::state::rows::{self, ManifestHead, VersionRow};
 use crate::table::{ScanControl, Space, Table, TableError};
 use std::collections::VecDeque;
 use tenfour_metadata_client::api::index::{
-    VersionEntry, VersionListEntry, VersionPage, VersionsRequest,
+    ListVersionsRequest, VersionEntry, VersionListEntry, VersionPage,
 };
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{Attributes, ObjectKey, VersionId, VersionRef};
@@ -28,7 +28,7 @@ const INITIAL_READAHEAD_ROWS: usize = 4;
 
 pub(super) fn list_versions_page(
     table: &dyn Table,
-    request: &VersionsRequest,
+    request: &ListVersionsRequest,
 ) -> Result<VersionPage, TableError> {
     let limit = (request.limit as usize).min(LIST_KEYS_MAX);
     let mut page = VersionPage::default();
@@ -51,7 +51,7 @@ pub(super) fn list_versions_page(
     merging_cursor.seek_to_start(delimiter)?;
     let (mut last_key, mut page_bytes) = (None, 0);
     while let Some(ListedVersion {
-        key,
+        object_key,
         mut attributes,
         manifest_head,
         ..
@@ -61,7 +61,7 @@ pub(super) fn list_versions_page(
             page.has_more = true;
             break;
         }
-        if let Some(rolled_up_prefix) = common_prefix(&key, &request.prefix, delimiter) {
+        if let Some(rolled_up_prefix) = common_prefix(&object_key, &request.prefix, delimiter) {
             merging_cursor.skip_prefix(rolled_up_prefix);
             page_bytes += rolled_up_prefix.len();
             page.entries
@@ -69,13 +69,15 @@ pub(super) fn list_versions_page(
             continue;
         }
         let is_latest = match &merging_cursor.resumed_key_and_newest_id {
-            Some((resumed_key, newest_id)) if *resumed_key == key => *newest_id == attributes.id,
-            _ => last_key.as_ref() != Some(&key),
+            Some((resumed_key, newest_id)) if *resumed_key == object_key => {
+                *newest_id == attributes.id
+            }
+            _ => last_key.as_ref() != Some(&object_key),
         };
-        last_key = Some(key.clone());
+        last_key = Some(object_key.clone());
         let tags = std::mem::take(&mut attributes.tags);
         let tags = if request.with_tags { tags } else { Vec::new() };
-        page_bytes += key.len()
+        page_bytes += object_key.len()
             + tags
                 .iter()
                 .map(|(name, value)| name.len() + value.len())
@@ -83,7 +85,7 @@ pub(super) fn list_versions_page(
         let owner = attributes.owner().map(str::to_owned);
         attributes.set_access(owner, None);
         page.entries.push(VersionListEntry::Version(VersionEntry {
-            key,
+            key: object_key,
             is_latest,
             size: manifest_head.size,
             etag: manifest_head.etag,
@@ -104,7 +106,7 @@ pub(super) fn list_versions_page(
 struct ListedVersion {
     /// The row's key in the table.
     row_key: Vec<u8>,
-    key: String,
+    object_key: String,
     attributes: Attributes,
     manifest_head: ManifestHead,
 }
@@ -160,13 +162,13 @@ impl VersionCursor {
                     if owned_key_slots.is_some_and(|slots| !slots.owns_object_row(row_key)) {
                         return Ok(ScanControl::Continue);
                     }
-                    let key = parse_object_key(row_key).ok_or_else(|| {
+                    let object_key = parse_object_key(row_key).ok_or_else(|| {
                         TableError::Corrupt("an object version's row has an invalid key".into())
                     })?;
                     let (attributes, manifest_head) = VersionRow::decode_head(value)?;
                     buffered_rows.push_back(ListedVersion {
                         row_key: row_key.to_vec(),
-                        key,
+                        object_key,
                         attributes,
                         manifest_head,
                     });
@@ -202,7 +204,7 @@ impl VersionCursor {
 
 struct MergingCursor<'a> {
     table: &'a dyn Table,
-    request: &'a VersionsRequest,
+    request: &'a ListVersionsRequest,
     current_cursor: VersionCursor,
     noncurrent_cursor: VersionCursor,
     /// The object key at which the previous page ended, and the id of that key's newest version.
@@ -217,22 +219,22 @@ struct MergingCursor<'a> {
 impl<'a> MergingCursor<'a> {
     fn new(
         table: &'a dyn Table,
-        request: &'a VersionsRequest,
+        request: &'a ListVersionsRequest,
         readahead_rows: usize,
     ) -> Result<Self, TableError> {
-        let (bucket, prefix) = (request.bucket, request.prefix.as_str());
+        let (bucket_id, prefix) = (request.bucket, request.prefix.as_str());
         let parse_current_key = |row_key: &[u8]| {
             row_key
                 .get(8..)
                 .and_then(|key| String::from_utf8(key.to_vec()).ok())
         };
         let current_cursor = VersionCursor::new(
-            keys::object(bucket, prefix),
+            keys::object(bucket_id, prefix),
             readahead_rows,
             parse_current_key,
         );
         let noncurrent_cursor = VersionCursor::new(
-            keys::noncurrent_of_prefix(bucket, prefix),
+            keys::noncurrent_of_prefix(bucket_id, prefix),
             readahead_rows,
             keys::parse_noncurrent,
         );
@@ -265,16 +267,14 @@ impl<'a> MergingCursor<'a> {
             return Ok(());
         };
         let newest_version = versions::find_version(self.table, (bucket, &object_key), None)?;
-        let version_at_listing_marker =
+        let start_after_version =
             versions::find_version(self.table, (bucket, &object_key), Some(version_ref))?;
-        let listing_marker_id = match (version_at_listing_marker, version_ref) {
-            (Some(version_at_listing_marker), _) => {
-                Some(version_at_listing_marker.row.attributes.id)
-            }
+        let start_after_id = match (start_after_version, version_ref) {
+            (Some(start_after_version), _) => Some(start_after_version.row.attributes.id),
             (None, VersionRef::Id(id)) => Some(id),
             (None, _) => None,
         };
-        let Some(listing_marker_id) = listing_marker_id else {
+        let Some(start_after_id) = start_after_id else {
             // `request.after` names a null or imported version that has since been deleted, so its
             // position in the listing is unknown. Restart at the key's newest version, because
             // duplicates are better than omissions.
@@ -283,14 +283,14 @@ impl<'a> MergingCursor<'a> {
                 .seek(keys::noncurrent_of_key(bucket, key));
             return Ok(());
         };
-        let is_current_and_older_than_listing_marker = |found_version: &versions::FoundVersion| {
+        let is_unlisted_current_version = |found_version: &versions::FoundVersion| {
             found_version.is_current
-                && found_version.row.attributes.id.rank() < listing_marker_id.rank()
+                && found_version.row.attributes.id.rank() < start_after_id.rank()
         };
         self.current_cursor.seek(
             if newest_version
                 .as_ref()
-                .is_some_and(is_current_and_older_than_listing_marker)
+                .is_some_and(is_unlisted_current_version)
             {
                 keys::object(bucket, key)
             } else {
@@ -299,7 +299,7 @@ impl<'a> MergingCursor<'a> {
         );
         self.noncurrent_cursor.seek(
             [
-                keys::noncurrent_version(bucket, key, listing_marker_id),
+                keys::noncurrent_version(bucket, key, start_after_id),
                 vec![0],
             ]
             .concat(),
@@ -327,11 +327,11 @@ impl<'a> MergingCursor<'a> {
         let noncurrent_key = self
             .noncurrent_cursor
             .peek(self.table, self.owned_key_slots.as_ref())?
-            .map(|row| row.key.as_str());
+            .map(|row| row.object_key.as_str());
         let current_key = self
             .current_cursor
             .peek(self.table, self.owned_key_slots.as_ref())?
-            .map(|row| row.key.as_str());
+            .map(|row| row.object_key.as_str());
         let is_current = match (current_key, noncurrent_key) {
             (Some(current_key), Some(noncurrent_key)) => current_key <= noncurrent_key,
             (current_key, _) => current_key.is_some(),

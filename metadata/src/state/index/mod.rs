@@ -71,7 +71,7 @@ pub use secondary_index::is_stripe_index_complete;
 #[cfg(any(test, feature = "fuzzing"))]
 pub use secondary_index::is_stripe_index_consistent;
 pub use split::{
-    convert_to_child_tables, group_of_tables, is_leaving_usage_counted, is_trimmed,
+    convert_to_child_tables, is_leaving_usage_counted, is_trimmed, load_group_id,
     may_hold_stripes_of, split_log_index,
 };
 #[cfg(any(test, feature = "fuzzing"))]
@@ -117,13 +117,16 @@ pub fn apply_object_group_command(
 ) -> Result<IndexReply, TableError> {
     let head = GroupHead::load(table)?;
     match &envelope.command {
-        IndexCommand::Fence { number, fence } => fence::apply(
+        IndexCommand::Fence {
+            fence_number,
+            fence,
+        } => fence::apply(
             &mut ObjectGroupTxn {
                 table,
                 head,
                 log_index,
             },
-            *number,
+            *fence_number,
             fence,
         ),
         IndexCommand::AdvanceWatermark { lease, watermark } => fence::advance_watermark(
@@ -245,7 +248,7 @@ pub fn apply_object_group_command(
                 rows::put(
                     txn.table,
                     Space::Replies,
-                    keys::command(envelope.id),
+                    keys::encode_command_id(envelope.id),
                     &reply,
                 )?;
             }
@@ -255,7 +258,7 @@ pub fn apply_object_group_command(
 }
 
 /// Returns the sequence number of the last fence that this group has committed.
-pub fn last_fence(table: &dyn Table) -> Result<u64, TableError> {
+pub fn load_last_fence_number(table: &dyn Table) -> Result<u64, TableError> {
     Ok(GroupHead::load(table)?.last_fence_number)
 }
 
@@ -281,7 +284,7 @@ fn admit_command(
     let Some(lease_row) = load_lease_row(table, command_id.lease)? else {
         return Ok(AdmissionDecision::Reply(Err(IndexRejection::LeaseEnded)));
     };
-    if let Some(reply) = rows::get(table, Space::Replies, &keys::command(command_id))?
+    if let Some(reply) = rows::get(table, Space::Replies, &keys::encode_command_id(command_id))?
         && !is_planted(Bug::NoCommandDeduplication)
     {
         return Ok(AdmissionDecision::Reply(reply));

@@ -80,11 +80,11 @@ pub(super) fn put_part(
         Usage::of_parts(part.size)
     )?);
     validated_stripes.write(txn.table)?;
-    let upload_key = open_upload_key(bucket_and_key, upload_id);
+    let upload_row_key = open_upload_key(bucket_and_key, upload_id);
     usage::record_change(
         txn.table,
         bucket_and_key.0,
-        UsageRow::Upload(&upload_key),
+        UsageRow::Upload(&upload_row_key),
         usage_before,
         Usage::of_parts(part.size),
     )?;
@@ -107,15 +107,15 @@ pub(super) fn complete(
     insertion: Option<VersionInsertion<'_>>,
 ) -> Result<IndexReply, TableError> {
     reject!(check_bucket_and_key(txn, bucket_and_key)?);
-    let completed_upload_key = keys::upload(
+    let completed_row_key = keys::upload(
         upload_tag::COMPLETED,
         bucket_and_key.0,
         bucket_and_key.1.as_str(),
         upload_id,
     );
-    if let Some(encoded_row) = txn.table.get(Space::Uploads, &completed_upload_key)? {
+    if let Some(encoded_row) = txn.table.get(Space::Uploads, &completed_row_key)? {
         let CompletedUploadRow {
-            manifest_version,
+            manifest_version: version_command_id,
             etag,
         } = rows::decode_leading_fields(&encoded_row)?;
         let version_id = rows::decode(&encoded_row).map_or(
@@ -124,11 +124,11 @@ pub(super) fn complete(
         );
         return Ok(Ok(match insertion {
             None => IndexSuccess::Completed {
-                version_command_id: manifest_version,
+                version_command_id,
                 etag,
             },
             Some(_) => IndexSuccess::CompletedVersion {
-                version_command_id: manifest_version,
+                version_command_id,
                 etag,
                 version_id,
             },
@@ -175,12 +175,7 @@ pub(super) fn complete(
                 object_usage
             )?);
             current_object.replace_or_delete(txn, command_id, bucket_and_key, Some(manifest))?;
-            rows::put(
-                txn.table,
-                Space::Uploads,
-                completed_upload_key,
-                &completed_row,
-            )?;
+            rows::put(txn.table, Space::Uploads, completed_row_key, &completed_row)?;
             IndexSuccess::Completed {
                 version_command_id: command_id,
                 etag: manifest.etag,
@@ -201,7 +196,7 @@ pub(super) fn complete(
                 completed_upload: completed_row,
                 version_id,
             };
-            rows::put(txn.table, Space::Uploads, completed_upload_key, &row)?;
+            rows::put(txn.table, Space::Uploads, completed_row_key, &row)?;
             IndexSuccess::CompletedVersion {
                 version_command_id: command_id,
                 etag: manifest.etag,
@@ -209,15 +204,15 @@ pub(super) fn complete(
             }
         }
     };
-    let upload_key = open_upload_key(bucket_and_key, upload_id);
+    let upload_row_key = open_upload_key(bucket_and_key, upload_id);
     usage::record_change(
         txn.table,
         bucket_and_key.0,
-        UsageRow::Upload(&upload_key),
+        UsageRow::Upload(&upload_row_key),
         parts_usage,
         Usage::default(),
     )?;
-    txn.table.remove(Space::Uploads, &upload_key);
+    txn.table.remove(Space::Uploads, &upload_row_key);
     if !unlisted_part_numbers.is_empty() {
         queue_release(
             txn,
@@ -241,7 +236,7 @@ pub(super) fn abort(
 ) -> Result<IndexReply, TableError> {
     reject!(check_bucket_and_key(txn, bucket_and_key)?);
     reject!(check_upload_exists(txn, bucket_and_key, upload_id)?);
-    let (upload_key, (parts_bytes, _)) = (
+    let (upload_row_key, (parts_bytes, _)) = (
         open_upload_key(bucket_and_key, upload_id),
         usage::parts_size_and_count(txn.table, upload_id)?,
     );
@@ -249,17 +244,17 @@ pub(super) fn abort(
     usage::record_change(
         txn.table,
         bucket_and_key.0,
-        UsageRow::Upload(&upload_key),
+        UsageRow::Upload(&upload_row_key),
         parts_usage,
         Usage::default(),
     )?;
-    txn.table.remove(Space::Uploads, &upload_key);
+    txn.table.remove(Space::Uploads, &upload_row_key);
     queue_release(txn, command_id, 0, ReleaseItem::Upload(upload_id))?;
     Ok(Ok(IndexSuccess::Done))
 }
 
-fn open_upload_key((bucket, key): (BucketId, &ObjectKey), upload_id: UploadId) -> Vec<u8> {
-    keys::upload(upload_tag::OPEN, bucket, key.as_str(), upload_id)
+fn open_upload_key((bucket_id, key): (BucketId, &ObjectKey), upload_id: UploadId) -> Vec<u8> {
+    keys::upload(upload_tag::OPEN, bucket_id, key.as_str(), upload_id)
 }
 
 fn check_upload_exists(
@@ -289,7 +284,7 @@ fn validate_listed_parts(
         return Ok(Err(IndexRejection::InvalidPartOrder));
     }
     let mut stored_parts: BTreeMap<u32, PartHead> = BTreeMap::new();
-    let prefix = keys::command(upload_id.0);
+    let prefix = keys::encode_command_id(upload_id.0);
     rows::scan_prefix(
         txn.table,
         Space::Parts,

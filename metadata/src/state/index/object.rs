@@ -8,7 +8,9 @@ use super::{
     ObjectGroupTxn, check_bucket_and_key, conditions, malformed, reject, stripes, usage, versions,
 };
 use crate::state::keys;
-use crate::state::rows::{self, LeaseRow, ManifestHead, ReleaseItem, ReplacedRow, VersionRow};
+use crate::state::rows::{
+    self, LeaseRow, ManifestHead, ReleaseItem, ReplacedVersionRow, VersionRow,
+};
 use crate::table::{Space, Table, TableError};
 use tenfour_metadata_client::api::index::{
     IndexRejection, IndexReply, IndexSuccess, Precondition, Usage,
@@ -107,9 +109,9 @@ pub(super) struct CurrentObject {
 impl CurrentObject {
     pub(super) fn load(
         table: &dyn Table,
-        (bucket, key): (BucketId, &ObjectKey),
+        (bucket_id, key): (BucketId, &ObjectKey),
     ) -> Result<Self, TableError> {
-        let row_key = keys::object(bucket, key.as_str());
+        let row_key = keys::object(bucket_id, key.as_str());
         let Some(encoded_row) = table.get(Space::Objects, &row_key)? else {
             return Ok(Self {
                 row_key,
@@ -184,7 +186,7 @@ impl CurrentObject {
         let Some((manifest_head, old_encoded_row)) = self.manifest_head_and_encoded_row else {
             return Ok(());
         };
-        let replaced_row = ReplacedRow {
+        let replaced_row = ReplacedVersionRow {
             replaced_at_index: txn.log_index,
             bucket,
             key: key.as_str().to_owned(),
@@ -193,7 +195,7 @@ impl CurrentObject {
         rows::put(
             txn.table,
             Space::ReplacedVersions,
-            keys::command(manifest_head.version),
+            keys::encode_command_id(manifest_head.version),
             &replaced_row,
         )?;
         queue_release(

@@ -13,7 +13,7 @@
 
 use super::{ObjectGroupTxn, check_bucket_and_key, load_lease_row, slots};
 use crate::state::keys::{self, tag};
-use crate::state::rows::{self, ReleaseItem, ReleaseQueueRow, ReplacedRow};
+use crate::state::rows::{self, ReleaseItem, ReleaseQueueRow, ReplacedVersionRow};
 use crate::table::{ScanControl, Space, Table, TableError};
 use tenfour_metadata_client::api::index::{IndexRejection, IndexReply, IndexSuccess};
 use tenfour_types::{BucketId, CommandId, ObjectKey};
@@ -32,7 +32,7 @@ pub(super) fn pin_version(
         return Ok(Err(rejection));
     }
     let release_floor = txn.head.release_floor;
-    let is_readable = |row: &ReplacedRow| {
+    let is_readable = |row: &ReplacedVersionRow| {
         row.replaced_at_index > release_floor && row.bucket == bucket_id && row.key == key.as_str()
     };
     let Some(row) = load_replaced_row(txn.table, manifest_version)?.filter(is_readable) else {
@@ -117,7 +117,7 @@ fn remove_pin(
 ) -> Result<(), TableError> {
     txn.table
         .remove(Space::State, &keys::pin(manifest_version, pin_id));
-    if has_row_with_prefix(txn.table, &keys::pins_of(manifest_version))? {
+    if has_row_with_prefix(txn.table, &keys::pins_prefix(manifest_version))? {
         return Ok(());
     }
     let row = load_replaced_row(txn.table, manifest_version)?;
@@ -139,22 +139,22 @@ fn remove_pin(
 fn load_replaced_row(
     table: &dyn Table,
     manifest_version: CommandId,
-) -> Result<Option<ReplacedRow>, TableError> {
+) -> Result<Option<ReplacedVersionRow>, TableError> {
     rows::get(
         table,
         Space::ReplacedVersions,
-        &keys::command(manifest_version),
+        &keys::encode_command_id(manifest_version),
     )
 }
 
 fn set_replaced_at_index(
     txn: &mut ObjectGroupTxn<'_>,
     manifest_version: CommandId,
-    mut row: ReplacedRow,
+    mut row: ReplacedVersionRow,
     log_index: u64,
 ) -> Result<(), TableError> {
     row.replaced_at_index = log_index;
-    let key = keys::command(manifest_version);
+    let key = keys::encode_command_id(manifest_version);
     rows::put(txn.table, Space::ReplacedVersions, key, &row)
 }
 

@@ -10,7 +10,7 @@ use super::{
     replication, secondary_index, shapes, slots, usage, versions,
 };
 use crate::state::keys::{self, upload_tag};
-use crate::state::rows::{self, GroupHead, ReplacedRow, UploadRow, VersionRow};
+use crate::state::rows::{self, GroupHead, ReplacedVersionRow, UploadRow, VersionRow};
 use crate::table::{MemoryTable, ScanControl, Space, Table, TableError};
 use std::sync::Arc;
 use tenfour_metadata_client::api::index::{
@@ -42,7 +42,7 @@ pub fn query_object_group(
     // An invalid bucket id could match the key prefix of another kind of row, so run such a query
     // against an empty table instead.
     let is_invalid_bucket =
-        bucket_of(query).is_some_and(|bucket| !keys::is_valid_bucket_id(bucket));
+        bucket_id_of(query).is_some_and(|bucket_id| !keys::is_valid_bucket_id(bucket_id));
     let response = if is_invalid_bucket {
         execute_query(&MemoryTable::default(), query)?
     } else {
@@ -57,7 +57,7 @@ pub fn query_object_group(
 }
 
 /// Returns the bucket that a query refers to.
-fn bucket_of(query: &IndexQuery) -> Option<BucketId> {
+fn bucket_id_of(query: &IndexQuery) -> Option<BucketId> {
     match query {
         IndexQuery::Object { bucket, .. }
         | IndexQuery::Objects { bucket, .. }
@@ -146,7 +146,7 @@ fn execute_query(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse,
             selectors,
             after: start_after,
             limit,
-        } => IndexResponse::StripesMatching(secondary_index::rows_matching(
+        } => IndexResponse::StripesMatching(secondary_index::list_matching_stripes(
             table,
             selectors,
             *start_after,
@@ -271,10 +271,10 @@ fn execute_query(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse,
 
 fn query_object(
     table: &dyn Table,
-    (bucket, key): (BucketId, &ObjectKey),
+    (bucket_id, key): (BucketId, &ObjectKey),
     range: Option<(u64, u64)>,
 ) -> Result<Option<ObjectView>, TableError> {
-    let row = VersionRow::get(table, &keys::object(bucket, key.as_str()))?;
+    let row = VersionRow::get(table, &keys::object(bucket_id, key.as_str()))?;
     row.map(|row| build_object_view(table, row, range))
         .transpose()
 }
@@ -283,13 +283,13 @@ fn query_object(
 /// byte range. Stops when the response is full.
 fn query_objects(
     table: &dyn Table,
-    bucket: BucketId,
+    bucket_id: BucketId,
     keys_and_ranges: &[(ObjectKey, (u64, u64))],
 ) -> Result<Vec<Option<ObjectView>>, TableError> {
     let (mut views, mut response_bytes) = (Vec::new(), 0_usize);
     let mut cached_stripe_row = None;
     for (key, range) in keys_and_ranges.iter().take(BATCH_ITEMS_MAX) {
-        let view = match versions::find_version(table, (bucket, key), None)? {
+        let view = match versions::find_version(table, (bucket_id, key), None)? {
             Some(found_version) => Some(ObjectView {
                 segments: collect_segments(
                     table,
@@ -313,15 +313,15 @@ fn query_objects(
     Ok(views)
 }
 
-/// Returns the current version with the segments of one part. `part_number` counts the object's
+/// Returns the current version with the segments of one part. `part_position` counts the object's
 /// parts from 1, regardless of the numbers under which they were uploaded.
 fn query_object_part(
     table: &dyn Table,
-    (bucket, key): (BucketId, &ObjectKey),
-    part_number: u32,
+    (bucket_id, key): (BucketId, &ObjectKey),
+    part_position: u32,
 ) -> Result<Option<ObjectView>, TableError> {
-    let row = VersionRow::get(table, &keys::object(bucket, key.as_str()))?;
-    row.map(|row| build_part_view(table, row, part_number))
+    let row = VersionRow::get(table, &keys::object(bucket_id, key.as_str()))?;
+    row.map(|row| build_part_view(table, row, part_position))
         .transpose()
 }
 
@@ -330,13 +330,13 @@ fn query_version(
     bucket_and_key: (BucketId, &ObjectKey),
     version_ref: Option<VersionRef>,
     range: Option<(u64, u64)>,
-    part_number: Option<u32>,
+    part_position: Option<u32>,
 ) -> Result<Option<ObjectView>, TableError> {
     let version_row = versions::find_version(table, bucket_and_key, version_ref)?
         .map(|found_version| found_version.row);
-    let to_view = |row| match part_number {
+    let to_view = |row| match part_position {
         None => build_object_view(table, row, range),
-        Some(number) => build_part_view(table, row, number),
+        Some(position) => build_part_view(table, row, position),
     };
     version_row.map(to_view).transpose()
 }
@@ -368,18 +368,18 @@ fn build_object_view(
 fn build_part_view(
     table: &dyn Table,
     row: VersionRow,
-    part_number: u32,
+    part_position: u32,
 ) -> Result<ObjectView, TableError> {
     let Body::Parts { upload, parts } = &row.manifest.body else {
         return build_object_view(table, row, Some((0, u64::MAX)));
     };
     let (mut part_offset, mut requested_part) = (0, None);
-    for (position, part) in (1..).zip(parts) {
-        if position == part_number {
-            requested_part = Some(*part);
+    for (position, part_ref) in (1..).zip(parts) {
+        if position == part_position {
+            requested_part = Some(*part_ref);
             break;
         }
-        part_offset += part.bytes;
+        part_offset += part_ref.bytes;
     }
     let range = requested_part.map(|part| (part_offset, part_offset + part.bytes));
     let body = Body::Parts {
@@ -401,20 +401,23 @@ fn build_part_view(
 /// overwritten or deleted version that has not been freed yet.
 fn find_manifest(
     table: &dyn Table,
-    (bucket, key): (BucketId, &ObjectKey),
+    (bucket_id, key): (BucketId, &ObjectKey),
     manifest_version: CommandId,
     version_id: Option<VersionId>,
 ) -> Result<Option<Manifest>, TableError> {
-    let current_row = VersionRow::get(table, &keys::object(bucket, key.as_str()))?;
+    let current_row = VersionRow::get(table, &keys::object(bucket_id, key.as_str()))?;
     let find_noncurrent = || match version_id {
         // A query without a version id comes from a read that started before versioning was enabled
         // on the bucket. Such a read is for the null version.
         None => {
             let null_version =
-                versions::find_version(table, (bucket, key), Some(VersionRef::Null))?;
+                versions::find_version(table, (bucket_id, key), Some(VersionRef::Null))?;
             Ok(null_version.map(|found_version| found_version.row))
         }
-        Some(id) => VersionRow::get(table, &keys::noncurrent_version(bucket, key.as_str(), id)),
+        Some(id) => VersionRow::get(
+            table,
+            &keys::noncurrent_version(bucket_id, key.as_str(), id),
+        ),
     };
     let is_requested = |row: &VersionRow| row.manifest.version == manifest_version;
     if let Some(row) = current_row
@@ -424,15 +427,15 @@ fn find_manifest(
     {
         return Ok(Some(row.manifest));
     }
-    let replaced_row: Option<ReplacedRow> = rows::get(
+    let replaced_row: Option<ReplacedVersionRow> = rows::get(
         table,
         Space::ReplacedVersions,
-        &keys::command(manifest_version),
+        &keys::encode_command_id(manifest_version),
     )?;
     let release_floor = GroupHead::load(table)?.release_floor;
-    let is_readable = |replaced_row: &ReplacedRow| {
+    let is_readable = |replaced_row: &ReplacedVersionRow| {
         replaced_row.replaced_at_index > release_floor
-            && replaced_row.bucket == bucket
+            && replaced_row.bucket == bucket_id
             && replaced_row.key == key.as_str()
     };
     Ok(replaced_row
@@ -510,15 +513,15 @@ fn collect_segments(
     match &manifest.body {
         Body::Extents(extents) => collector.add_extents(extents)?,
         Body::Parts { upload, parts } => {
-            for part in parts {
+            for part_ref in parts {
                 if collector.is_done() {
                     break;
                 }
-                if collector.offset + part.bytes <= range.0 {
-                    collector.offset += part.bytes;
+                if collector.offset + part_ref.bytes <= range.0 {
+                    collector.offset += part_ref.bytes;
                     continue;
                 }
-                collector.add_extents(&load_part_row(table, *upload, part)?.extents)?;
+                collector.add_extents(&load_part_row(table, *upload, part_ref)?.extents)?;
             }
         }
     }
@@ -578,17 +581,19 @@ impl SegmentCollector<'_> {
 
 fn list_uploads(
     table: &dyn Table,
-    bucket: BucketId,
+    bucket_id: BucketId,
     prefix: &str,
     start_after: Option<&(String, Option<UploadId>)>,
     limit: u32,
 ) -> Result<Vec<UploadView>, TableError> {
-    let key_prefix = keys::uploads_of_prefix(upload_tag::OPEN, bucket, prefix);
+    let row_key_prefix = keys::uploads_of_prefix(upload_tag::OPEN, bucket_id, prefix);
     let start_key = match start_after {
-        None => key_prefix.clone(),
-        Some((key, None)) => keys::prefix_end(keys::uploads_of_key(upload_tag::OPEN, bucket, key)),
+        None => row_key_prefix.clone(),
+        Some((key, None)) => {
+            keys::prefix_end(keys::uploads_of_key(upload_tag::OPEN, bucket_id, key))
+        }
         Some((key, Some(upload_id))) => {
-            let mut start_key = keys::upload(upload_tag::OPEN, bucket, key, *upload_id);
+            let mut start_key = keys::upload(upload_tag::OPEN, bucket_id, key, *upload_id);
             start_key.push(0);
             start_key
         }
@@ -598,8 +603,8 @@ fn list_uploads(
     rows::scan_prefix(
         table,
         Space::Uploads,
-        &key_prefix,
-        &key_prefix.clone().max(start_key),
+        &row_key_prefix,
+        &row_key_prefix.clone().max(start_key),
         &mut |row_key, value| {
             if owned_key_slots
                 .as_ref()
@@ -643,12 +648,12 @@ fn decode_upload_view(upload_row_key: &[u8], encoded_row: &[u8]) -> Result<Uploa
 
 fn list_upload_parts(
     table: &dyn Table,
-    (bucket, key): (BucketId, &ObjectKey),
+    (bucket_id, key): (BucketId, &ObjectKey),
     upload_id: UploadId,
     after_part_number: u32,
     limit: u32,
 ) -> Result<Option<UploadPartsPage>, TableError> {
-    let row_key = keys::upload(upload_tag::OPEN, bucket, key.as_str(), upload_id);
+    let row_key = keys::upload(upload_tag::OPEN, bucket_id, key.as_str(), upload_id);
     let Some(encoded_upload_row) = table.get(Space::Uploads, &row_key)? else {
         return Ok(None);
     };
@@ -658,7 +663,7 @@ fn list_upload_parts(
     rows::scan_prefix(
         table,
         Space::Parts,
-        &keys::command(upload_id.0),
+        &keys::encode_command_id(upload_id.0),
         &start_key,
         &mut |_, value| {
             if parts.len() == limit {
@@ -679,11 +684,11 @@ fn list_upload_parts(
     }))
 }
 
-fn is_bucket_empty(table: &dyn Table, bucket: BucketId) -> Result<bool, TableError> {
+fn is_bucket_empty(table: &dyn Table, bucket_id: BucketId) -> Result<bool, TableError> {
     let (mut is_empty, owned_key_slots) = (true, slots::ownership_filter(table)?);
-    let object_prefix = keys::object(bucket, "");
-    let noncurrent_prefix = keys::noncurrent_of_prefix(bucket, "");
-    let upload_prefix = keys::uploads_of_prefix(upload_tag::OPEN, bucket, "");
+    let object_prefix = keys::object(bucket_id, "");
+    let noncurrent_prefix = keys::noncurrent_of_prefix(bucket_id, "");
+    let upload_prefix = keys::uploads_of_prefix(upload_tag::OPEN, bucket_id, "");
     for (space, prefix) in [
         (Space::Objects, object_prefix),
         (Space::Objects, noncurrent_prefix),

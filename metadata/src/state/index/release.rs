@@ -12,7 +12,7 @@
 
 use super::{ObjectGroupTxn, pins, stripes};
 use crate::state::keys::{self, tag, upload_tag};
-use crate::state::rows::{self, GroupHead, ReleaseItem, ReleaseQueueRow, ReplacedRow};
+use crate::state::rows::{self, GroupHead, ReleaseItem, ReleaseQueueRow, ReplacedVersionRow};
 use crate::table::{ScanControl, Space, Table, TableError};
 use tenfour_metadata_client::api::index::PendingRelease;
 use tenfour_types::{Body, CommandId, Extent, LeaseId, UploadId};
@@ -49,12 +49,12 @@ pub(super) fn queue_release(
 /// to which replaced data may be freed. Called after every fence and watermark command.
 pub(super) fn advance_release_floor(txn: &mut ObjectGroupTxn<'_>) -> Result<(), TableError> {
     let lease_rows = rows::load_lease_rows(txn.table)?;
-    let live_leases = lease_rows
+    let live_lease_rows = lease_rows
         .values()
-        .filter(|lease| lease.ended_by_fence.is_none());
+        .filter(|lease_row| lease_row.ended_by_fence.is_none());
     // With no live lease, no gateway is reading, so everything queued so far can be freed.
-    let release_floor = live_leases
-        .map(|lease| lease.watermark.reads_below)
+    let release_floor = live_lease_rows
+        .map(|lease_row| lease_row.watermark.reads_below)
         .min()
         .unwrap_or(txn.log_index);
     if release_floor > txn.head.release_floor {
@@ -157,11 +157,9 @@ fn free_item(
             row_budget,
         )?,
         ReleaseItem::StalePins { next_row_key } => {
-            let next_key = pins::remove_stale_pins(txn, next_row_key, row_budget)?;
-            return Ok(next_key.map(|start| ReleaseQueueRow {
-                item: ReleaseItem::StalePins {
-                    next_row_key: start,
-                },
+            let resume_row_key = pins::remove_stale_pins(txn, next_row_key, row_budget)?;
+            return Ok(resume_row_key.map(|next_row_key| ReleaseQueueRow {
+                item: ReleaseItem::StalePins { next_row_key },
                 freed_count,
             }));
         }
@@ -175,8 +173,8 @@ fn free_version(
     freed_count: u32,
     row_budget: &mut usize,
 ) -> Result<Option<u32>, TableError> {
-    let row_key = keys::command(manifest_version);
-    let Some(ReplacedRow {
+    let row_key = keys::encode_command_id(manifest_version);
+    let Some(ReplacedVersionRow {
         replaced_at_index,
         bucket,
         key: object_key,
@@ -248,8 +246,12 @@ fn free_upload_parts(
     upload_id: UploadId,
     row_budget: &mut usize,
 ) -> Result<Option<u32>, TableError> {
-    let part_keys =
-        first_keys_with_prefix(txn, Space::Parts, &keys::command(upload_id.0), *row_budget)?;
+    let part_keys = first_keys_with_prefix(
+        txn,
+        Space::Parts,
+        &keys::encode_command_id(upload_id.0),
+        *row_budget,
+    )?;
     for key in part_keys {
         if *row_budget == 0 {
             return Ok(Some(0));

@@ -130,9 +130,9 @@ pub(super) fn switch_to_repacked_extents(
     stripes: &[StripeRow],
 ) -> Result<IndexReply, TableError> {
     reject!(check_bucket_and_key(txn, bucket_and_key)?);
-    let is_unchanged = |candidate: &FoundVersion| matches!(&candidate.row.manifest.body, Body::Extents(extents) if extents == old_extents);
-    let Some(found_version) =
-        versions::find_version(txn.table, bucket_and_key, Some(version_ref))?.filter(is_unchanged)
+    let has_old_extents = |found_version: &FoundVersion| matches!(&found_version.row.manifest.body, Body::Extents(extents) if extents == old_extents);
+    let Some(found_version) = versions::find_version(txn.table, bucket_and_key, Some(version_ref))?
+        .filter(has_old_extents)
     else {
         return Ok(Err(IndexRejection::PreconditionFailed));
     };

@@ -24,7 +24,7 @@ use tenfour_metadata_client::api::index::replication::{
     ExistingVersionScan, QueueChange, ReplicationStatus, Task, TaskChange, TaskState,
 };
 use tenfour_metadata_client::api::index::{
-    IndexRejection, IndexReply, IndexSuccess, VersionListEntry, VersionsRequest,
+    IndexRejection, IndexReply, IndexSuccess, ListVersionsRequest, VersionListEntry,
 };
 use tenfour_types::{BucketId, ConfigVersion, ObjectKey, VersionId, VersionRef};
 
@@ -36,10 +36,10 @@ const ERROR_CHARS_MAX: usize = 300;
 pub(super) fn apply_queue_change(
     txn: &mut ObjectGroupTxn<'_>,
     sender_config_version: ConfigVersion,
-    bucket: BucketId,
+    bucket_id: BucketId,
     change: &QueueChange,
 ) -> Result<IndexReply, TableError> {
-    if !keys::is_valid_bucket_id(bucket) {
+    if !keys::is_valid_bucket_id(bucket_id) {
         return Ok(Err(malformed("invalid bucket id")));
     }
     match change {
@@ -47,7 +47,7 @@ pub(super) fn apply_queue_change(
             key,
             version,
             change,
-        } => return change_task(txn, (bucket, key), *version, change),
+        } => return change_task(txn, (bucket_id, key), *version, change),
         QueueChange::Scan { .. } | QueueChange::Discard
             if sender_config_version != txn.head.config_version =>
         {
@@ -57,12 +57,12 @@ pub(super) fn apply_queue_change(
             }));
         }
         QueueChange::Scan { scan, now_ms } => {
-            enqueue_existing_versions_batch(txn, bucket, scan, *now_ms)?;
-            let is_finished = queue::load_backlog(txn.table, bucket)?.has_finished_scan(scan.id);
+            enqueue_next_scan_batch(txn, bucket_id, scan, *now_ms)?;
+            let is_finished = queue::load_backlog(txn.table, bucket_id)?.has_finished_scan(scan.id);
             return Ok(Ok(IndexSuccess::Scanned { is_finished }));
         }
-        QueueChange::Discard => discard_task_batch(txn, bucket)?,
-        QueueChange::SetError(error) => queue::update_backlog(txn.table, bucket, |backlog| {
+        QueueChange::Discard => discard_task_batch(txn, bucket_id)?,
+        QueueChange::SetError(error) => queue::update_backlog(txn.table, bucket_id, |backlog| {
             backlog.error = error.chars().take(ERROR_CHARS_MAX).collect();
         })?,
     }
@@ -85,7 +85,7 @@ fn change_task(
     else {
         return Ok(Err(IndexRejection::NoSuchVersion));
     };
-    let (bucket, task_id) = (
+    let (bucket_id, task_id) = (
         bucket_and_key.0,
         TaskId::new(bucket_and_key.0, bucket_and_key.1.as_str(), version_id),
     );
@@ -97,21 +97,23 @@ fn change_task(
     };
     let new_status = match change {
         TaskChange::Claim {
-            revision,
-            expected_attempt,
-            attempt,
+            expected_revision,
+            expected_claim,
+            claim,
         } => {
-            let is_current_revision = revision.as_ref().is_none_or(is_pending_at_revision);
+            let is_current_revision = expected_revision
+                .as_ref()
+                .is_none_or(is_pending_at_revision);
             // Also accept a retry of a claim that has already succeeded.
             let can_claim = |task: &Task| {
-                (is_current_revision && task.attempt == *expected_attempt)
-                    || task.attempt.as_ref() == Some(attempt)
+                (is_current_revision && task.claim == *expected_claim)
+                    || task.claim.as_ref() == Some(claim)
             };
             let Some(mut task) = pending_task.filter(can_claim) else {
                 return Ok(Err(IndexRejection::PreconditionFailed));
             };
-            task.attempt = Some(attempt.clone());
-            queue::update_pending_task(txn.table, bucket, &task)?;
+            task.claim = Some(claim.clone());
+            queue::update_pending_task(txn.table, bucket_id, &task)?;
             return Ok(Ok(IndexSuccess::Done));
         }
         TaskChange::Complete {
@@ -138,7 +140,7 @@ fn change_task(
             };
             queue::take_task(txn.table, task_id)?;
             task.error = error.chars().take(ERROR_CHARS_MAX).collect();
-            queue::insert_task(txn.table, bucket, TaskState::Failed, &task)?;
+            queue::insert_task(txn.table, bucket_id, TaskState::Failed, &task)?;
             ReplicationStatus::Failed
         }
         TaskChange::Retry => {
@@ -165,7 +167,7 @@ fn change_task(
 ///
 /// The scan follows the order of a version listing. That order stays the same if a version becomes
 /// current or noncurrent during the scan, so no version is missed.
-fn enqueue_existing_versions_batch(
+fn enqueue_next_scan_batch(
     txn: &mut ObjectGroupTxn<'_>,
     bucket: BucketId,
     scan: &ExistingVersionScan,
@@ -182,7 +184,7 @@ fn enqueue_existing_versions_batch(
         None => return Ok(()),
         cursor => cursor,
     };
-    let request = VersionsRequest {
+    let request = ListVersionsRequest {
         bucket,
         prefix: String::new(),
         delimiter: None,
@@ -225,13 +227,13 @@ fn enqueue_existing_versions_batch(
 
 /// Removes the next batch of the bucket's tasks. After the last batch, also removes its backlog
 /// row.
-fn discard_task_batch(txn: &mut ObjectGroupTxn<'_>, bucket: BucketId) -> Result<(), TableError> {
-    let tasks = queue::first_tasks(txn.table, bucket, VERSIONS_PER_COMMAND_MAX)?;
+fn discard_task_batch(txn: &mut ObjectGroupTxn<'_>, bucket_id: BucketId) -> Result<(), TableError> {
+    let tasks = queue::first_tasks(txn.table, bucket_id, VERSIONS_PER_COMMAND_MAX)?;
     for task in &tasks {
-        cancel_task(txn, (bucket, &task.key), task.version)?;
+        cancel_task(txn, (bucket_id, &task.key), task.version)?;
     }
     if tasks.len() < VERSIONS_PER_COMMAND_MAX {
-        queue::remove_backlog(txn.table, bucket);
+        queue::remove_backlog(txn.table, bucket_id);
     }
     Ok(())
 }

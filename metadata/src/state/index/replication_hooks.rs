@@ -12,14 +12,14 @@ use tenfour_types::{BucketId, Manifest, ObjectKey, VersionId};
 /// Queues a new version if the gateway has set its replication status to pending.
 pub(super) fn on_version_added(
     txn: &mut ObjectGroupTxn<'_>,
-    (bucket, key): (BucketId, &ObjectKey),
+    (bucket_id, key): (BucketId, &ObjectKey),
     row: &VersionRow,
 ) -> Result<(), TableError> {
     if ReplicationStatus::from_headers(&row.manifest.headers) != Some(ReplicationStatus::Pending) {
         return Ok(());
     }
     let task = new_task(txn, key, row, change_time_ms(txn, row)?);
-    queue::insert_task(txn.table, bucket, TaskState::Pending, &task)
+    queue::insert_task(txn.table, bucket_id, TaskState::Pending, &task)
 }
 
 /// Queues a version for replication again after its tags, retention or legal hold have changed.
@@ -53,12 +53,12 @@ fn change_time_ms(txn: &ObjectGroupTxn<'_>, row: &VersionRow) -> Result<u64, Tab
 /// Called when the version is deleted, or when a split has moved it to another metadata group.
 pub(super) fn on_version_removed(
     txn: &mut ObjectGroupTxn<'_>,
-    (bucket, key): (BucketId, &str),
+    (bucket_id, key): (BucketId, &str),
     version_id: VersionId,
     manifest: &Manifest,
 ) -> Result<(), TableError> {
     if is_replication_source(manifest) {
-        let task_id = TaskId::new(bucket, key, version_id);
+        let task_id = TaskId::new(bucket_id, key, version_id);
         queue::take_task(txn.table, task_id)?;
         queue::set_destination_version_id(txn.table, task_id, None)?;
     }
@@ -91,32 +91,32 @@ pub(super) fn is_replica(manifest: &Manifest) -> bool {
 /// Updates the replication status in `row`. The caller must write `row` to the table.
 pub(super) fn enqueue_version(
     txn: &mut ObjectGroupTxn<'_>,
-    (bucket, key): (BucketId, &ObjectKey),
+    (bucket_id, key): (BucketId, &ObjectKey),
     row: &mut VersionRow,
     now_ms: u64,
 ) -> Result<(), TableError> {
     let mut task = new_task(txn, key, row, now_ms);
-    let task_id = TaskId::new(bucket, key.as_str(), row.attributes.id);
+    let task_id = TaskId::new(bucket_id, key.as_str(), row.attributes.id);
     if let Some(old_task) = queue::take_task(txn.table, task_id)? {
-        (task.pending_since_ms, task.attempt) = (old_task.pending_since_ms, old_task.attempt);
+        (task.pending_since_ms, task.claim) = (old_task.pending_since_ms, old_task.claim);
     }
     ReplicationStatus::Pending.write_to(&mut row.manifest.headers);
-    queue::insert_task(txn.table, bucket, TaskState::Pending, &task)
+    queue::insert_task(txn.table, bucket_id, TaskState::Pending, &task)
 }
 
 fn new_task(
     txn: &ObjectGroupTxn<'_>,
     key: &ObjectKey,
     row: &VersionRow,
-    queued_at_ms: u64,
+    pending_since_ms: u64,
 ) -> Task {
     Task {
         key: key.clone(),
         version: row.attributes.id,
         size: row.manifest.size,
-        pending_since_ms: queued_at_ms,
+        pending_since_ms,
         revision: txn.log_index,
-        attempt: None,
+        claim: None,
         error: String::new(),
     }
 }

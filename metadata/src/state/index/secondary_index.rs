@@ -36,9 +36,10 @@ fn selectors_of(row: &StripeRow) -> Vec<StripeSelector> {
             StripeSelector::OverridesToDisk(shard_override.disk),
         ]
     });
-    let mut selectors: Vec<StripeSelector> = std::iter::once(StripeSelector::Group(row.group))
-        .chain(override_selectors)
-        .collect();
+    let mut selectors: Vec<StripeSelector> =
+        std::iter::once(StripeSelector::PlacementGroup(row.group))
+            .chain(override_selectors)
+            .collect();
     selectors.sort_unstable();
     selectors.dedup();
     selectors
@@ -46,7 +47,7 @@ fn selectors_of(row: &StripeRow) -> Vec<StripeSelector> {
 
 /// Returns how far the index has been built: `None` if building has not started, `Some(None)` if it
 /// is complete, and otherwise the last stripe indexed.
-fn backfill_progress(table: &dyn Table) -> Result<Option<Option<StripeId>>, TableError> {
+fn load_backfill_progress(table: &dyn Table) -> Result<Option<Option<StripeId>>, TableError> {
     rows::get(
         table,
         Space::State,
@@ -56,12 +57,12 @@ fn backfill_progress(table: &dyn Table) -> Result<Option<Option<StripeId>>, Tabl
 
 /// Whether stripes can be queried by selector.
 pub fn is_stripe_index_complete(table: &dyn Table) -> Result<bool, TableError> {
-    Ok(backfill_progress(table)? == Some(None))
+    Ok(load_backfill_progress(table)? == Some(None))
 }
 
 /// Maintains the `keys::stripe_with_overrides` entry, which flags a stripe that has overrides.
 /// Writes the entry if `new_row` has overrides, and removes it if only `old_row` had any.
-fn update_overridden_flag(
+fn update_overrides_flag(
     table: &mut dyn TableMut,
     old_row: Option<&StripeRow>,
     new_row: Option<&StripeRow>,
@@ -89,8 +90,8 @@ pub(super) fn update_stripe_index(
     old_row: Option<&StripeRow>,
     new_row: Option<&StripeRow>,
 ) -> Result<(), TableError> {
-    update_overridden_flag(table, old_row, new_row)?;
-    if backfill_progress(table)?.is_none() {
+    update_overrides_flag(table, old_row, new_row)?;
+    if load_backfill_progress(table)?.is_none() {
         return Ok(());
     }
     let [old_selectors, new_selectors] =
@@ -127,7 +128,7 @@ pub(super) fn backfill_next_batch(
     txn: &mut ObjectGroupTxn<'_>,
     limit: u32,
 ) -> Result<IndexReply, TableError> {
-    let last_indexed_id = match backfill_progress(txn.table)? {
+    let last_indexed_id = match load_backfill_progress(txn.table)? {
         Some(None) => return Ok(Ok(IndexSuccess::Done)),
         Some(last_indexed_id) => last_indexed_id,
         None => None,
@@ -152,7 +153,7 @@ pub(super) fn backfill_next_batch(
 
 /// Returns a page of the stripe rows that match any of the selectors, or `None` while the index is
 /// incomplete.
-pub(super) fn rows_matching(
+pub(super) fn list_matching_stripes(
     table: &dyn Table,
     selectors: &[StripeSelector],
     start_after: Option<StripeId>,
@@ -194,14 +195,14 @@ pub(super) fn stripes_in_placement_groups(
     let selectors: Vec<StripeSelector> = placement_group_ids
         .iter()
         .copied()
-        .map(StripeSelector::Group)
+        .map(StripeSelector::PlacementGroup)
         .collect();
     let StripePage {
         items: entries,
         up_to: page_end_id,
     } = scan_index_page(table, &selectors, stripe_id_range, limit)?;
     let to_group_entry = |(stripe_id, selector)| match selector {
-        StripeSelector::Group(placement_group_id) => Some((stripe_id, placement_group_id)),
+        StripeSelector::PlacementGroup(placement_group_id) => Some((stripe_id, placement_group_id)),
         StripeSelector::OverridesOfSlot(..) | StripeSelector::OverridesToDisk(_) => None,
     };
     Ok(Some(StripePage {
@@ -305,7 +306,7 @@ fn scan_selectors(
 /// stale entries.
 #[cfg(any(test, feature = "fuzzing"))]
 pub fn is_stripe_index_consistent(table: &dyn Table) -> Result<bool, TableError> {
-    let Some(last_indexed_id) = backfill_progress(table)? else {
+    let Some(last_indexed_id) = load_backfill_progress(table)? else {
         return Ok(true);
     };
     let (mut expected_keys, mut actual_keys) = (Vec::new(), Vec::new());

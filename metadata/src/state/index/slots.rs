@@ -12,7 +12,7 @@ use tenfour_types::{BucketId, ConfigVersion, MetaGroupId, key_slot};
 pub(super) struct KeySlotMap {
     own_group_id: MetaGroupId,
     /// One big-endian `u16` group id per slot.
-    slot_owners: Vec<u8>,
+    encoded_slot_owners: Vec<u8>,
 }
 
 impl KeySlotMap {
@@ -25,14 +25,14 @@ impl KeySlotMap {
         let slot_owners = table.get(Space::State, &keys::state(tag::KEY_SLOT_OWNERS))?;
         Ok(slot_owners.map(|slot_owners| Self {
             own_group_id,
-            slot_owners,
+            encoded_slot_owners: slot_owners,
         }))
     }
 
     pub(super) fn new(own_group_id: MetaGroupId, slot_owners: &[MetaGroupId]) -> Self {
         Self {
             own_group_id,
-            slot_owners: slot_owners
+            encoded_slot_owners: slot_owners
                 .iter()
                 .flat_map(|group_id| group_id.0.to_be_bytes())
                 .collect(),
@@ -43,28 +43,29 @@ impl KeySlotMap {
         table.put(
             Space::State,
             keys::state(tag::KEY_SLOT_OWNERS),
-            self.slot_owners.clone(),
+            self.encoded_slot_owners.clone(),
         );
     }
 
     pub(super) fn owns_slot(&self, key_slot: u16) -> bool {
         let offset = usize::from(key_slot) * 2;
-        self.slot_owners.get(offset..offset + 2) == Some(&self.own_group_id.0.to_be_bytes())
+        self.encoded_slot_owners.get(offset..offset + 2) == Some(&self.own_group_id.0.to_be_bytes())
     }
 
-    pub(super) fn owns_key(&self, bucket: BucketId, key: &str) -> bool {
-        self.owns_slot(key_slot(bucket, key))
+    pub(super) fn owns_key(&self, bucket_id: BucketId, key: &str) -> bool {
+        self.owns_slot(key_slot(bucket_id, key))
     }
 
     /// Whether the group owns a row of the objects table.
     pub(super) fn owns_object_row(&self, row_key: &[u8]) -> bool {
-        keys::parse_bucket_and_key(row_key).is_none_or(|(bucket, key)| self.owns_key(bucket, &key))
+        keys::parse_bucket_and_key(row_key)
+            .is_none_or(|(bucket_id, key)| self.owns_key(bucket_id, &key))
     }
 
     /// Whether the group owns a row of the uploads table.
     pub(super) fn owns_upload_row(&self, row_key: &[u8]) -> bool {
         let parsed_key = keys::bucket_of_upload(row_key).zip(keys::parse_upload(row_key));
-        parsed_key.is_none_or(|(bucket, (key, _))| self.owns_key(bucket, &key))
+        parsed_key.is_none_or(|(bucket_id, (key, _))| self.owns_key(bucket_id, &key))
     }
 }
 
@@ -105,7 +106,7 @@ pub(super) fn load_ancestor_group_ids(table: &dyn Table) -> Result<Vec<MetaGroup
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct LeavingKeys {
     /// The group that will own the keys.
-    pub(super) child: MetaGroupId,
+    pub(super) child_id: MetaGroupId,
     /// The key slots that move, sorted.
     pub(super) key_slots: Vec<u16>,
 }
@@ -116,7 +117,9 @@ impl LeavingKeys {
     }
 
     /// Whether the split moves this key.
-    pub(super) fn moves_key(&self, bucket: BucketId, key: &str) -> bool {
-        self.key_slots.binary_search(&key_slot(bucket, key)).is_ok()
+    pub(super) fn moves_key(&self, bucket_id: BucketId, key: &str) -> bool {
+        self.key_slots
+            .binary_search(&key_slot(bucket_id, key))
+            .is_ok()
     }
 }

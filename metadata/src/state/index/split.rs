@@ -17,7 +17,7 @@ use super::slots::{self, KeySlotMap, LeavingKeys};
 use super::usage::leaving;
 use super::{ObjectGroupTxn, malformed, replication_hooks, stripes};
 use crate::state::keys::{self, tag, upload_tag};
-use crate::state::rows::{self, GroupHead, ReleaseItem, ReplacedRow, VersionRow};
+use crate::state::rows::{self, GroupHead, ReleaseItem, ReplacedVersionRow, VersionRow};
 use crate::table::{ScanControl, Space, Table, TableError, TableMut};
 use serde::{Deserialize, Serialize};
 use tenfour_metadata_client::api::index::{IndexReply, IndexSuccess, STRIPES_MAX};
@@ -49,7 +49,7 @@ pub(super) fn start(
         return Ok(());
     }
     let leaving_keys = LeavingKeys {
-        child: child_id,
+        child_id,
         key_slots: leaving_key_slots.to_vec(),
     };
     rows::put(
@@ -71,7 +71,7 @@ pub(super) fn cancel_pending_split(
     }
     txn.table
         .remove(Space::State, &keys::state(tag::LEAVING_KEYS));
-    leaving::clear(txn.table)
+    leaving::clear_leaving_usage(txn.table)
 }
 
 /// Applies the new assignment of key slots to groups. Commands for keys that this group no longer
@@ -108,7 +108,7 @@ pub(super) fn apply_split(
         return Ok(());
     }
     let is_leaving_usage_known = LeavingKeys::load(txn.table)?.is_some_and(|leaving_keys| {
-        leaving_keys.child == child_id && leaving_keys.key_slots == changed_slots
+        leaving_keys.child_id == child_id && leaving_keys.key_slots == changed_slots
     }) && super::usage::is_usage_backfill_complete(txn.table)?
         && leaving::is_backfill_complete(txn.table)?;
     if is_leaving_usage_known {
@@ -183,7 +183,7 @@ pub fn may_hold_stripes_of(
 }
 
 /// Returns the group that these tables belong to.
-pub fn group_of_tables(table: &dyn Table) -> Result<MetaGroupId, TableError> {
+pub fn load_group_id(table: &dyn Table) -> Result<MetaGroupId, TableError> {
     Ok(GroupHead::load(table)?.group_id)
 }
 
@@ -193,7 +193,7 @@ pub fn is_leaving_usage_counted(
     child_id: MetaGroupId,
 ) -> Result<bool, TableError> {
     let is_for_child =
-        LeavingKeys::load(table)?.is_some_and(|leaving_keys| leaving_keys.child == child_id);
+        LeavingKeys::load(table)?.is_some_and(|leaving_keys| leaving_keys.child_id == child_id);
     Ok(is_for_child && leaving::is_backfill_complete(table)?)
 }
 
@@ -237,7 +237,7 @@ pub(super) fn trim_next_batch(
         None => {
             txn.table
                 .remove(Space::State, &keys::state(tag::TRIM_PROGRESS));
-            leaving::clear(txn.table)?;
+            leaving::clear_leaving_usage(txn.table)?;
         }
     }
     Ok(Ok(IndexSuccess::Done))
@@ -312,7 +312,7 @@ fn trim_versions(
             continue;
         }
         let manifest_version = manifest.version;
-        let replaced_row = ReplacedRow {
+        let replaced_row = ReplacedVersionRow {
             replaced_at_index: txn.log_index,
             bucket,
             key,
@@ -321,7 +321,7 @@ fn trim_versions(
         rows::put(
             txn.table,
             Space::ReplacedVersions,
-            keys::command(manifest_version),
+            keys::encode_command_id(manifest_version),
             &replaced_row,
         )?;
         queue_release(

@@ -104,8 +104,10 @@ pub(super) fn update_after_command(
                     | AttributeChange::LegalHold(_),
                 ..
             },
-            Ok(IndexSuccess::Version(id)),
-        ) if id.foreign_id.is_some() => ((*bucket, key), ImportTombstone::AttributesChanged),
+            Ok(IndexSuccess::Version(version_id)),
+        ) if version_id.foreign_id.is_some() => {
+            ((*bucket, key), ImportTombstone::AttributesChanged)
+        }
         _ => return Ok(()),
     };
     if get(table, bucket_and_key)?.is_some_and(|tombstone| tombstone != ImportTombstone::Active) {

@@ -56,10 +56,10 @@ impl UsageBackfillProgress {
 }
 
 fn load_backfill_progress(table: &dyn Table) -> Result<Option<UsageBackfillProgress>, TableError> {
-    load_progress_by_tag(table, tag::USAGE_BACKFILL_PROGRESS)
+    load_backfill_progress_row(table, tag::USAGE_BACKFILL_PROGRESS)
 }
 
-fn load_progress_by_tag(
+fn load_backfill_progress_row(
     table: &dyn Table,
     row_tag: u8,
 ) -> Result<Option<UsageBackfillProgress>, TableError> {
@@ -226,9 +226,10 @@ pub(super) fn check_quota(
     let exceeds_limit = |added_amount: u64, total_amount: u64, limit: Option<u64>| {
         added_amount > 0 && limit.is_some_and(|limit| total_amount > limit)
     };
-    let is_rejected = exceeds_limit(added_usage.objects, total_usage.objects, objects_limit)
-        || exceeds_limit(added_usage.bytes, total_usage.bytes, bytes_limit);
-    Ok(if is_rejected {
+    let exceeds_quota_share =
+        exceeds_limit(added_usage.objects, total_usage.objects, objects_limit)
+            || exceeds_limit(added_usage.bytes, total_usage.bytes, bytes_limit);
+    Ok(if exceeds_quota_share {
         Err(IndexRejection::QuotaExceeded(added_usage))
     } else {
         Ok(())
@@ -280,13 +281,14 @@ pub(super) fn parts_size_and_count(
     table: &dyn Table,
     upload_id: UploadId,
 ) -> Result<(u64, u64), TableError> {
-    let (prefix, mut bytes, mut part_count) = (keys::command(upload_id.0), 0u64, 0);
+    let (prefix, mut total_bytes, mut part_count) = (keys::encode_command_id(upload_id.0), 0u64, 0);
     rows::scan_prefix(table, Space::Parts, &prefix, &prefix, &mut |_, value| {
-        bytes = bytes.saturating_add(rows::decode_leading_fields::<PartHead>(value)?.size);
+        total_bytes =
+            total_bytes.saturating_add(rows::decode_leading_fields::<PartHead>(value)?.size);
         part_count += 1;
         Ok(ScanControl::Continue)
     })?;
-    Ok((bytes, part_count))
+    Ok((total_bytes, part_count))
 }
 
 /// Adds the next batch of existing rows to the usage counts.
@@ -299,12 +301,18 @@ pub(super) fn backfill_next_batch(
     let is_owned_row = |row: UsageRow<'_>| is_owned(key_ownership.as_ref(), row);
     let (batch_usage, new_progress) = match load_backfill_progress(txn.table)? {
         None => sum_version_usage(txn.table, &[], max_rows, &is_owned_row)?,
-        Some(UsageBackfillProgress::Versions(last_key)) => {
-            sum_version_usage(txn.table, &successor_key(last_key), max_rows, &is_owned_row)?
-        }
-        Some(UsageBackfillProgress::Uploads(last_key)) => {
-            sum_upload_usage(txn.table, &successor_key(last_key), max_rows, &is_owned_row)?
-        }
+        Some(UsageBackfillProgress::Versions(last_key)) => sum_version_usage(
+            txn.table,
+            &backfill_resume_key(last_key),
+            max_rows,
+            &is_owned_row,
+        )?,
+        Some(UsageBackfillProgress::Uploads(last_key)) => sum_upload_usage(
+            txn.table,
+            &backfill_resume_key(last_key),
+            max_rows,
+            &is_owned_row,
+        )?,
         Some(UsageBackfillProgress::Complete) => return Ok(Ok(IndexSuccess::Done)),
     };
     for (bucket, usage) in batch_usage {
@@ -327,19 +335,19 @@ fn is_owned(key_ownership: Option<&slots::KeySlotMap>, row: UsageRow<'_>) -> boo
     })
 }
 
-fn successor_key(mut key: Vec<u8>) -> Vec<u8> {
-    if !key.is_empty() {
-        key.push(0);
+fn backfill_resume_key(mut last_key: Vec<u8>) -> Vec<u8> {
+    if !last_key.is_empty() {
+        last_key.push(0);
     }
-    key
+    last_key
 }
 
 type UsageByBucket = BTreeMap<BucketId, Usage>;
 /// Selects the rows to count.
 type RowFilter<'a> = dyn Fn(UsageRow<'_>) -> bool + 'a;
 
-fn add_usage(sums: &mut UsageByBucket, bucket: BucketId, usage: Usage) {
-    let sum = sums.entry(bucket).or_default();
+fn add_to_bucket_total(usage_by_bucket: &mut UsageByBucket, bucket: BucketId, usage: Usage) {
+    let sum = usage_by_bucket.entry(bucket).or_default();
     *sum = sum.saturating_add(usage);
 }
 
@@ -349,7 +357,7 @@ fn sum_version_usage(
     max_rows: usize,
     should_count: &RowFilter<'_>,
 ) -> Result<(UsageByBucket, UsageBackfillProgress), TableError> {
-    let (mut sums, mut last_key, mut row_count, mut reached_end) =
+    let (mut usage_by_bucket, mut last_key, mut row_count, mut reached_end) =
         (UsageByBucket::new(), Vec::new(), 0, true);
     table.scan(Space::Objects, start_key, &mut |key, value| {
         if row_count == max_rows {
@@ -359,8 +367,8 @@ fn sum_version_usage(
         if let Some(bucket) =
             keys::bucket_of_version(key).filter(|_| should_count(UsageRow::Version(key)))
         {
-            add_usage(
-                &mut sums,
+            add_to_bucket_total(
+                &mut usage_by_bucket,
                 bucket,
                 Usage::of_object(VersionRow::decode_head(value)?.1.size),
             );
@@ -369,7 +377,7 @@ fn sum_version_usage(
         Ok(ScanControl::Continue)
     })?;
     Ok((
-        sums,
+        usage_by_bucket,
         if reached_end {
             UsageBackfillProgress::Uploads(Vec::new())
         } else {
@@ -386,7 +394,7 @@ fn sum_upload_usage(
     max_rows: usize,
     should_count: &RowFilter<'_>,
 ) -> Result<(UsageByBucket, UsageBackfillProgress), TableError> {
-    let (mut sums, mut last_key, mut row_budget, mut reached_end) =
+    let (mut usage_by_bucket, mut last_key, mut row_budget, mut reached_end) =
         (UsageByBucket::new(), Vec::new(), max_rows as u64, true);
     table.scan(Space::Uploads, start_key, &mut |key, _| {
         if key.first() != Some(&upload_tag::OPEN) {
@@ -399,18 +407,18 @@ fn sum_upload_usage(
         let parsed_key = keys::parse_upload(key).zip(keys::bucket_of_upload(key));
         let ((_, upload_id), bucket) = parsed_key
             .ok_or_else(|| TableError::Corrupt("invalid row key in the uploads table".into()))?;
-        let (bytes, part_count) = if should_count(UsageRow::Upload(key)) {
+        let (upload_bytes, part_count) = if should_count(UsageRow::Upload(key)) {
             parts_size_and_count(table, upload_id)?
         } else {
             (0, 0)
         };
-        add_usage(&mut sums, bucket, Usage::of_parts(bytes));
+        add_to_bucket_total(&mut usage_by_bucket, bucket, Usage::of_parts(upload_bytes));
         row_budget = row_budget.saturating_sub(1 + part_count);
         last_key = key.to_vec();
         Ok(ScanControl::Continue)
     })?;
     Ok((
-        sums,
+        usage_by_bucket,
         if reached_end {
             UsageBackfillProgress::Complete
         } else {
@@ -428,13 +436,13 @@ pub fn is_usage_consistent(table: &dyn Table) -> Result<bool, TableError> {
     let key_ownership = slots::ownership_filter(table)?;
     let is_counted =
         |row: UsageRow<'_>| progress.has_covered(row) && is_owned(key_ownership.as_ref(), row);
-    let (mut expected, mut actual) = (UsageByBucket::new(), UsageByBucket::new());
+    let (mut scanned_usage, mut stored_usage) = (UsageByBucket::new(), UsageByBucket::new());
     table.scan(Space::Objects, &[], &mut |key, value| {
         if let Some(bucket) =
             keys::bucket_of_version(key).filter(|_| is_counted(UsageRow::Version(key)))
         {
-            add_usage(
-                &mut expected,
+            add_to_bucket_total(
+                &mut scanned_usage,
                 bucket,
                 Usage::of_object(VersionRow::decode(value)?.manifest.size),
             );
@@ -451,8 +459,8 @@ pub fn is_usage_consistent(table: &dyn Table) -> Result<bool, TableError> {
             if let Some(((_, upload_id), bucket)) =
                 parsed_key.filter(|_| is_counted(UsageRow::Upload(key)))
             {
-                add_usage(
-                    &mut expected,
+                add_to_bucket_total(
+                    &mut scanned_usage,
                     bucket,
                     Usage::of_parts(parts_size_and_count(table, upload_id)?.0),
                 );
@@ -471,15 +479,15 @@ pub fn is_usage_consistent(table: &dyn Table) -> Result<bool, TableError> {
                 .and_then(|id_bytes| id_bytes.first_chunk())
                 .copied()
                 .map(u64::from_be_bytes);
-            actual.insert(
+            stored_usage.insert(
                 BucketId(bucket_id.unwrap_or(0)),
                 rows::decode::<BucketUsage>(value)?.used,
             );
             Ok(ScanControl::Continue)
         },
     )?;
-    for sums in [&mut expected, &mut actual] {
-        sums.retain(|_, usage| *usage != Usage::default());
+    for usage_by_bucket in [&mut scanned_usage, &mut stored_usage] {
+        usage_by_bucket.retain(|_, usage| *usage != Usage::default());
     }
-    Ok(actual == expected)
+    Ok(stored_usage == scanned_usage)
 }

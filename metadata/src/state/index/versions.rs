@@ -21,7 +21,7 @@ use super::tombstones;
 use super::usage::{self, UsageRow};
 use super::{ObjectGroupTxn, check_bucket_and_key, reject};
 use crate::state::keys;
-use crate::state::rows::{self, ManifestHead, ReleaseItem, ReplacedRow, VersionRow};
+use crate::state::rows::{self, ManifestHead, ReleaseItem, ReplacedVersionRow, VersionRow};
 use crate::table::{ScanControl, Space, Table, TableError};
 use tenfour_metadata_client::api::index::replication::ReplicationStatus;
 use tenfour_metadata_client::api::index::{
@@ -320,7 +320,7 @@ pub(super) fn delete(
     bucket_and_key: BucketAndKey<'_>,
     version_ref: Option<VersionRef>,
     conditions: &DeleteConditions,
-    marker_params: &NewVersion,
+    version_params: &NewVersion,
     deleted_ms: u64,
     bypass_governance: bool,
     marker_replication_status: Option<ReplicationStatus>,
@@ -336,7 +336,7 @@ pub(super) fn delete(
         found_version.as_ref()
     )?);
 
-    let is_permanent = version_ref.is_some() || marker_params.versioning == Versioning::Off;
+    let is_permanent = version_ref.is_some() || version_params.versioning == Versioning::Off;
     let version_id_and_is_marker = if is_permanent {
         let Some(found_version) = found_version else {
             return Ok(Ok(IndexSuccess::VersionDeleted {
@@ -351,7 +351,7 @@ pub(super) fn delete(
         )?);
         let attributes = &found_version.row.attributes;
         let deleted_id_and_is_marker = (attributes.id, attributes.is_marker);
-        if let Some(notification) = &marker_params.notification {
+        if let Some(notification) = &version_params.notification {
             events::enqueue_event(
                 txn,
                 notification.clone(),
@@ -366,7 +366,7 @@ pub(super) fn delete(
         let prior_versions = reject!(find_prior_versions(
             txn,
             bucket_and_key,
-            marker_params.versioning
+            version_params.versioning
         )?);
         let mut manifest = Manifest::delete_marker(command_id, deleted_ms);
         if let Some(status) = marker_replication_status {
@@ -381,11 +381,11 @@ pub(super) fn delete(
             command_id,
             bucket_and_key,
             prior_versions,
-            marker_params,
+            version_params,
             row,
             true,
         )?;
-        if let Some(notification) = &marker_params.notification {
+        if let Some(notification) = &version_params.notification {
             let kind = match notification.kind {
                 EventKind::Expired => EventKind::ExpiredMarkerCreated,
                 _ => EventKind::MarkerCreated,
@@ -527,7 +527,7 @@ fn check_delete_conditions(
         found_version.is_none_or(|found_version| found_version.row.attributes.tags == *tags)
     };
     // As in S3, lifecycle rules do not delete a version until it has been replicated. A lifecycle
-    // deletion is recognized by `is_noncurrent` or `is_only_version`, which no other caller sets.
+    // deletion is recognized by `is_noncurrent` or `has_no_other_version`, which no other caller sets.
     let awaits_replication = (conditions.is_noncurrent || conditions.is_only_version)
         && found_version.is_some_and(|found_version| {
             replication_hooks::is_awaiting_replication(&found_version.row.manifest)
@@ -538,7 +538,7 @@ fn check_delete_conditions(
         && field_matches(conditions.modified_s, |manifest| {
             manifest.modified_ms / 1000
         })
-        && (!conditions.is_only_version || is_only_version(txn.table, bucket_and_key)?)
+        && (!conditions.is_only_version || has_no_other_version(txn.table, bucket_and_key)?)
         && (!conditions.is_noncurrent || is_noncurrent(txn.table, bucket_and_key, found_version)?);
     Ok(if conditions_hold {
         Ok(())
@@ -547,7 +547,10 @@ fn check_delete_conditions(
     })
 }
 
-fn is_only_version(table: &dyn Table, (bucket, key): BucketAndKey<'_>) -> Result<bool, TableError> {
+fn has_no_other_version(
+    table: &dyn Table,
+    (bucket, key): BucketAndKey<'_>,
+) -> Result<bool, TableError> {
     let (prefix, mut version_count) = (keys::noncurrent_of_key(bucket, key.as_str()), 0);
     version_count += u32::from(
         table
@@ -723,7 +726,7 @@ pub(super) fn queue_version_release(
         return Ok(());
     }
     let manifest_version = manifest.version;
-    let replaced_row = ReplacedRow {
+    let replaced_row = ReplacedVersionRow {
         replaced_at_index: txn.log_index,
         bucket,
         key: key.as_str().to_owned(),
@@ -732,7 +735,7 @@ pub(super) fn queue_version_release(
     rows::put(
         txn.table,
         Space::ReplacedVersions,
-        keys::command(manifest_version),
+        keys::encode_command_id(manifest_version),
         &replaced_row,
     )?;
     queue_release(txn, command_id, 0, ReleaseItem::Version(manifest_version))

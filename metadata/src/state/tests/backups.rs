@@ -9,8 +9,8 @@ use super::cluster::GroupZero;
 use super::model::{ops_strategy, run_ops_against_model};
 use crate::state::{
     cluster_config, cluster_map, cluster_overview, init_object_group_tables,
-    last_backup_before_restore, last_fence, load_backup_series, load_backups, pending_fences,
-    prepare_restored_state, reset_series_after_restore, resume_fences,
+    last_backup_before_restore, load_backup_catalog, load_backup_series, load_last_fence_number,
+    pending_fences, prepare_restored_state, reset_series_after_restore, resume_fence_forwarding,
 };
 use crate::table::{
     FjallStore, MemoryStore, Overlay, Store, digest, read_increment, write_increment,
@@ -107,7 +107,7 @@ fn only_one_concurrent_backup_starts_and_newest_complete_backups_are_kept() {
         backup: backup_info(8),
     });
     assert_eq!(superseded_reply, Err(ClusterRejection::BackupSuperseded));
-    let backup_list = load_backups(&group_0.table).unwrap();
+    let backup_list = load_backup_catalog(&group_0.table).unwrap();
     assert_eq!(
         backup_list
             .retained
@@ -156,7 +156,9 @@ fn finish_backup_command(
 
 impl GroupZero {
     fn start_backup(&mut self, is_full: bool) -> u64 {
-        let last_started_number = load_backups(&self.table).unwrap().last_started_number;
+        let last_started_number = load_backup_catalog(&self.table)
+            .unwrap()
+            .last_started_number;
         let command = match is_full {
             true => ClusterCommand::StartFullBackup {
                 last_known_number: last_started_number,
@@ -172,7 +174,7 @@ impl GroupZero {
         last_started_number + 1
     }
     fn retained_backup_numbers(&self) -> Vec<u64> {
-        load_backups(&self.table)
+        load_backup_catalog(&self.table)
             .unwrap()
             .retained
             .iter()
@@ -267,11 +269,11 @@ fn incremental_backups_are_kept_with_their_base_and_can_finish_during_a_full_bac
             }
         );
     }
-    let finish_without_series = ClusterCommand::FinishBackup {
+    let legacy_finish_command = ClusterCommand::FinishBackup {
         backup: backup_info(group_0.start_backup(false)),
     };
     assert_eq!(
-        group_0.run(finish_without_series),
+        group_0.run(legacy_finish_command),
         Err(ClusterRejection::BackupSuperseded),
         "a backup started below feature level 3 cannot finish once full backups are recorded"
     );
@@ -364,7 +366,7 @@ fn restore_never_reissues_ids() {
     );
     // Restoring the same backup again must give a higher epoch and config version, so that
     // processes that saw the first restore accept the second.
-    let epoch_and_config_version = |now_s| {
+    let versions_after_restore_at = |now_s| {
         let mut table = backed_up_table.clone();
         prepare_restored_state(&mut table, &used_ids, Some(backup_info(12)), now_s).unwrap();
         (
@@ -373,8 +375,8 @@ fn restore_never_reissues_ids() {
         )
     };
     let (first_restore, second_restore) = (
-        epoch_and_config_version(1_800_000_000),
-        epoch_and_config_version(1_800_000_001),
+        versions_after_restore_at(1_800_000_000),
+        versions_after_restore_at(1_800_000_001),
     );
     assert!(
         first_restore.0 + 60_000 < second_restore.0 && first_restore.1 + 60_000 < second_restore.1,
@@ -420,15 +422,16 @@ fn restore_detects_replaced_disk_after_earlier_replacements() {
 
 #[test]
 fn fences_resume_after_restore_unless_a_group_is_ahead_or_too_far_behind() {
-    let (mut group_0, groups) = (GroupZero::new(), [MetaGroupId(1), MetaGroupId(2)]);
-    let mut group_replicas = groups.map(super::cluster::empty_replica);
-    for (group, replica) in groups.into_iter().zip(&mut group_replicas) {
+    let (mut group_0, group_ids) = (GroupZero::new(), [MetaGroupId(1), MetaGroupId(2)]);
+    let mut group_replicas = group_ids.map(super::cluster::empty_replica);
+    for (group, replica) in group_ids.into_iter().zip(&mut group_replicas) {
         group_0.deliver_pending_fences(group, replica);
     }
     // Only the first group receives the fences that this registration creates.
     group_0.register_node(1, &[11]).unwrap();
-    group_0.deliver_pending_fences(groups[0], &mut group_replicas[0]);
-    let last_fence_number = |replica: &super::Replica| last_fence(&replica.table).unwrap();
+    group_0.deliver_pending_fences(group_ids[0], &mut group_replicas[0]);
+    let last_fence_number =
+        |replica: &super::Replica| load_last_fence_number(&replica.table).unwrap();
     let (newer_fence_number, older_fence_number) = (
         last_fence_number(&group_replicas[0]),
         last_fence_number(&group_replicas[1]),
@@ -436,38 +439,41 @@ fn fences_resume_after_restore_unless_a_group_is_ahead_or_too_far_behind() {
     assert!(newer_fence_number > older_fence_number);
     let mut restored_table = group_0.table.clone();
     let last_fences = [
-        (groups[0], newer_fence_number),
-        (groups[1], older_fence_number),
+        (group_ids[0], newer_fence_number),
+        (group_ids[1], older_fence_number),
     ];
     assert_eq!(
-        resume_fences(&mut restored_table, &last_fences).unwrap(),
+        resume_fence_forwarding(&mut restored_table, &last_fences).unwrap(),
         None
     );
     prepare_restored_state(&mut restored_table, &UsedIds::default(), None, 0).unwrap();
     assert_eq!(
-        pending_fences(&restored_table, groups[1], 1).unwrap()[0].0,
+        pending_fences(&restored_table, group_ids[1], 1).unwrap()[0].0,
         older_fence_number + 1,
         "the lagging group should first receive the fences that it missed"
     );
     assert!(
-        load_backups(&restored_table).unwrap().last_started_number > 0,
+        load_backup_catalog(&restored_table)
+            .unwrap()
+            .last_started_number
+            > 0,
         "backup numbers should skip ahead, because the restored tables may not list all started backups"
     );
 
     // Resuming fails in two cases: when a group is ahead of group 0, and when a group needs fences
     // that group 0 has already pruned.
     let inconsistent_fences = [
-        (groups[0], newer_fence_number + 1),
-        (groups[1], older_fence_number),
+        (group_ids[0], newer_fence_number + 1),
+        (group_ids[1], older_fence_number),
     ];
     assert_eq!(
-        resume_fences(&mut group_0.table.clone(), &inconsistent_fences).unwrap(),
-        Some(groups[0])
+        resume_fence_forwarding(&mut group_0.table.clone(), &inconsistent_fences).unwrap(),
+        Some(group_ids[0])
     );
-    group_0.deliver_pending_fences(groups[1], &mut group_replicas[1]);
+    group_0.deliver_pending_fences(group_ids[1], &mut group_replicas[1]);
     assert_eq!(
-        resume_fences(&mut group_0.table, &last_fences).unwrap(),
-        Some(groups[1])
+        resume_fence_forwarding(&mut group_0.table, &last_fences).unwrap(),
+        Some(group_ids[1])
     );
 }
 
@@ -478,7 +484,7 @@ fn second_restore_of_a_backup_skips_the_bucket_ids_of_the_first() {
         prepare_restored_state(&mut group_0.table, &UsedIds::default(), None, now_s).unwrap();
         let Ok(ClusterSuccess::Bucket(bucket)) = group_0.run(ClusterCommand::CreateBucket {
             name: tenfour_types::BucketName::new("photos").unwrap(),
-            owner: "root".into(),
+            owner_access_key: "root".into(),
             created_ms: 1,
         }) else {
             panic!("CreateBucket did not return a bucket")

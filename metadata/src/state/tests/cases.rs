@@ -228,14 +228,14 @@ fn put_preconditions_are_enforced() {
         (Precondition::Present, true),
         (Precondition::None, true),
     ] {
-        let expected = if is_satisfied {
+        let expected_reply = if is_satisfied {
             Ok(IndexSuccess::Done)
         } else {
             Err(IndexRejection::PreconditionFailed)
         };
         assert_eq!(
             put_with_precondition(&mut replica, precondition.clone()),
-            expected,
+            expected_reply,
             "{precondition:?}"
         );
     }
@@ -372,11 +372,11 @@ fn objects_can_share_a_stripe() {
 fn commit_from_old_map_gets_overrides_for_moved_slots() {
     let mut replica = Replica::new();
     let shard_index = |index| ShardIndex::new(index).unwrap();
-    let slot_move = |placement_group_id, index, old_disk, new_disk| SlotMove {
+    let slot_move = |placement_group_id, index, source_disk_id, destination_disk_id| SlotMove {
         placement_group: PlacementGroupId(placement_group_id),
         shard_index: shard_index(index),
-        source_disk: DiskId(old_disk),
-        destination_disk: DiskId(new_disk),
+        source_disk: DiskId(source_disk_id),
+        destination_disk: DiskId(destination_disk_id),
     };
     let apply_moves = |replica: &mut Replica, epoch, moves| {
         replica.apply_fence(Fence::Moves {
@@ -479,7 +479,10 @@ fn commit_from_old_map_gets_overrides_for_moved_slots() {
 fn duplicate_fence_is_ignored_and_skipped_fence_number_is_rejected() {
     let mut replica = Replica::new();
     let table_before = replica.table.clone();
-    let fence_command = |number, fence| IndexCommand::Fence { number, fence };
+    let fence_command = |fence_number, fence| IndexCommand::Fence {
+        fence_number,
+        fence,
+    };
     let duplicate_fence_reply =
         replica.run_command(id(0, 0), fence_command(1, Fence::BucketRemoved(BUCKET)));
     assert_eq!(
@@ -489,19 +492,22 @@ fn duplicate_fence_is_ignored_and_skipped_fence_number_is_rejected() {
     let gap_reply = replica.run_command(id(0, 0), fence_command(4, Fence::BucketRemoved(BUCKET)));
     assert!(matches!(gap_reply, Err(IndexRejection::Malformed(_))));
     assert_eq!(replica.table, table_before);
-    assert_eq!(crate::state::last_fence(&replica.table).unwrap(), 2);
+    assert_eq!(
+        crate::state::load_last_fence_number(&replica.table).unwrap(),
+        2
+    );
 }
 
 #[test]
 fn shared_stripe_lives_until_last_object_is_deleted() {
     let mut replica = Replica::new();
-    let (stripe_row, full_extent) = stripe_with_extent(id(1, 9), 0, 39_040);
+    let (stripe_row, whole_stripe_extent) = stripe_with_extent(id(1, 9), 0, 39_040);
     let put_into_shared_stripe = |sequence, key_name, offset, bytes, precondition| {
         let command_id = id(1, sequence);
         let body = Body::Extents(vec![Extent {
             offset,
             bytes,
-            ..full_extent
+            ..whole_stripe_extent
         }]);
         let manifest = manifest(command_id, u64::from(bytes), etag(1), body);
         let stripes = vec![stripe_row.clone()];

@@ -52,9 +52,9 @@ impl GroupZero {
     }
     pub(super) fn run(&mut self, command: ClusterCommand) -> ClusterReply {
         self.last_sequence += 1;
-        self.run_with_sequence(self.last_sequence, &command)
+        self.run_command_with_sequence(self.last_sequence, &command)
     }
-    fn run_with_sequence(
+    fn run_command_with_sequence(
         &mut self,
         command_sequence: u64,
         command: &ClusterCommand,
@@ -71,7 +71,7 @@ impl GroupZero {
         let name = BucketName::new(name).unwrap();
         self.run(ClusterCommand::CreateBucket {
             name,
-            owner: owner_access_key.into(),
+            owner_access_key: owner_access_key.into(),
             created_ms: 1,
         })
     }
@@ -90,17 +90,23 @@ impl GroupZero {
     pub(super) fn deliver_pending_fences(&mut self, group: MetaGroupId, replica: &mut Replica) {
         loop {
             let fence_batch = pending_fences(&self.table, group, 3).unwrap();
-            let Some(&(last_number_in_batch, _)) = fence_batch.last() else {
+            let Some(&(last_fence_number, _)) = fence_batch.last() else {
                 break;
             };
-            for (number, fence) in fence_batch {
+            for (fence_number, fence) in fence_batch {
                 replica
-                    .run_command(id(0, 0), IndexCommand::Fence { number, fence })
+                    .run_command(
+                        id(0, 0),
+                        IndexCommand::Fence {
+                            fence_number,
+                            fence,
+                        },
+                    )
                     .unwrap();
             }
             self.run(ClusterCommand::FenceDone {
                 group,
-                number: last_number_in_batch,
+                fence_number: last_fence_number,
             })
             .unwrap();
         }
@@ -170,7 +176,7 @@ fn bucket_names_are_unique_and_ids_are_not_reused() {
 
     let close_command = ClusterCommand::CloseBucket { bucket: bucket.id };
     let Ok(ClusterSuccess::Closing {
-        deletion_attempt: attempt_number,
+        deletion_attempt: first_attempt_number,
     }) = group_0.run(close_command.clone())
     else {
         panic!()
@@ -178,7 +184,7 @@ fn bucket_names_are_unique_and_ids_are_not_reused() {
     assert_eq!(
         group_0.run(close_command.clone()),
         Ok(ClusterSuccess::Closing {
-            deletion_attempt: attempt_number
+            deletion_attempt: first_attempt_number
         }),
         "a second CloseBucket should join the deletion attempt in progress"
     );
@@ -191,11 +197,11 @@ fn bucket_names_are_unique_and_ids_are_not_reused() {
         is_empty,
     };
     assert_eq!(
-        group_0.run(finish_command(attempt_number, false)),
+        group_0.run(finish_command(first_attempt_number, false)),
         Ok(ClusterSuccess::Done)
     );
     assert_eq!(
-        group_0.run(finish_command(attempt_number, true)),
+        group_0.run(finish_command(first_attempt_number, true)),
         Err(ClusterRejection::DeletionAttemptSuperseded),
         "the bucket should have been reopened"
     );
@@ -206,7 +212,7 @@ fn bucket_names_are_unique_and_ids_are_not_reused() {
         panic!()
     };
     assert_eq!(
-        group_0.run(finish_command(attempt_number, true)),
+        group_0.run(finish_command(first_attempt_number, true)),
         Err(ClusterRejection::DeletionAttemptSuperseded),
         "the result of an earlier deletion attempt should be rejected"
     );
@@ -336,8 +342,11 @@ fn duplicate_command_applies_once() {
     let grant_command = ClusterCommand::GrantLease {
         holder: "gateway".into(),
     };
-    let first_reply = group_0.run_with_sequence(1000, &grant_command);
-    assert_eq!(group_0.run_with_sequence(1000, &grant_command), first_reply);
+    let first_reply = group_0.run_command_with_sequence(1000, &grant_command);
+    assert_eq!(
+        group_0.run_command_with_sequence(1000, &grant_command),
+        first_reply
+    );
     assert_eq!(
         cluster_overview(&group_0.table).unwrap().leases,
         [(LeaseId(1), "gateway".to_owned())]
@@ -346,7 +355,7 @@ fn duplicate_command_applies_once() {
     // again.
     for sequence in 2000..2000 + 4096 {
         group_0
-            .run_with_sequence(
+            .run_command_with_sequence(
                 sequence,
                 &ClusterCommand::RemoveUser {
                     access_key: "none".into(),
@@ -354,7 +363,10 @@ fn duplicate_command_applies_once() {
             )
             .unwrap_err();
     }
-    assert_ne!(group_0.run_with_sequence(1000, &grant_command), first_reply);
+    assert_ne!(
+        group_0.run_command_with_sequence(1000, &grant_command),
+        first_reply
+    );
     assert_eq!(group_0.table.len(Space::Replies), 4096);
 }
 
@@ -375,7 +387,7 @@ fn scrub_requests_are_numbered_and_deduplicated() {
         Ok(ClusterSuccess::ScrubRequestNumber(2))
     );
     assert_eq!(
-        group_0.run_with_sequence(first_scrub_sequence, &ClusterCommand::Scrub),
+        group_0.run_command_with_sequence(first_scrub_sequence, &ClusterCommand::Scrub),
         Ok(ClusterSuccess::ScrubRequestNumber(1)),
         "a duplicate should get the original reply"
     );
@@ -461,7 +473,7 @@ fn fences_reach_all_groups_in_order_and_are_pruned() {
             overview.groups_with_pending_fences,
             overview.last_fence_number
         ),
-        (Vec::new(), overview.committed_fences[0].1)
+        (Vec::new(), overview.committed_fence_numbers[0].1)
     );
     let config = cluster_config(&group_0.table).unwrap();
     for replica in [&mut replica_1, &mut replica_2] {
@@ -575,8 +587,8 @@ fn node_and_disk_changes_create_map_epochs_and_fences_carry_slot_moves() {
 
     // A slot assigns one shard position of a placement group to a disk. No slot moves when a node
     // is marked down, or when it registers again and thereby comes back up.
-    let set_state_command = |node, state| ClusterCommand::SetNodeState {
-        node: NodeId(node),
+    let set_state_command = |node_id, state| ClusterCommand::SetNodeState {
+        node: NodeId(node_id),
         state,
     };
     assert_eq!(

@@ -40,7 +40,7 @@ fn try_create_bucket(
     let name = BucketName::new(name).unwrap();
     match group_0.run(ClusterCommand::CreateBucket {
         name,
-        owner: owner_access_key.into(),
+        owner_access_key: owner_access_key.into(),
         created_ms: 1,
     })? {
         ClusterSuccess::Bucket(bucket) => Ok(bucket.id),

@@ -66,12 +66,12 @@ fn remove_events(
     replica: &mut Replica,
     target_name: &str,
     delivered_below: u64,
-    error: &str,
+    delivery_error: &str,
     dropped_event_numbers: &[u64],
 ) {
     let (target_name, error, dropped_event_numbers) = (
         target_name.into(),
-        error.into(),
+        delivery_error.into(),
         dropped_event_numbers.to_vec(),
     );
     let command = IndexCommand::RemoveEvents {
@@ -113,21 +113,21 @@ fn events_are_queued_per_target_in_commit_order() {
     remove_events(&mut replica, "nobody", 9, "target unreachable", &[]);
     assert_eq!(event_numbers(query_events(&replica, "one", 9)), [4]);
     let backlogs = query_events(&replica, "", 0).backlogs;
-    let backlog = |dropped_count, delivered_below, error: &str| EventBacklog {
+    let backlog_with_one_event = |dropped_count, delivered_below, error: &str| EventBacklog {
         pending_count: 1,
         dropped_count,
         delivered_below,
         error: error.into(),
     };
-    let expected = [
-        ("on", backlog(0, 0, "")),
-        ("one", backlog(1, 3, "")),
-        ("two", backlog(0, 0, "target unreachable")),
+    let expected_backlogs = [
+        ("on", backlog_with_one_event(0, 0, "")),
+        ("one", backlog_with_one_event(1, 3, "")),
+        ("two", backlog_with_one_event(0, 0, "target unreachable")),
     ];
     assert_eq!(
         backlogs,
-        expected
-            .map(|(target, backlog)| (target.to_owned(), backlog))
+        expected_backlogs
+            .map(|(target, backlog_with_one_event)| (target.to_owned(), backlog_with_one_event))
             .into()
     );
 }
@@ -136,10 +136,10 @@ fn events_are_queued_per_target_in_commit_order() {
 fn delete_emits_event_unless_version_is_missing() {
     let mut replica = Replica::new();
     put_with_notification(&mut replica, 1, "a", "one");
-    let delete_version_command = |version| IndexCommand::DeleteVersion {
+    let delete_version_command = |version_ref| IndexCommand::DeleteVersion {
         bucket: BUCKET,
         key: key("a"),
-        version,
+        version: version_ref,
         conditions: DeleteConditions::default(),
         marker_params: new_version_with_notification("one", EventKind::Deleted),
         deleted_ms: 6,

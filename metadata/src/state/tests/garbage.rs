@@ -184,14 +184,14 @@ fn state_mark_is_replaced_only_by_compare_and_swap() {
     let load_state_mark =
         |group_0: &GroupZero| cluster_overview(&group_0.table).unwrap().state_mark;
     assert_eq!(load_state_mark(&group_0), None);
-    let [first_mark, second_mark, authoritative_first_mark] = [(1, false), (2, false), (1, true)]
+    let [first_mark, second_mark, first_mark_adopting_shards] = [(1, false), (2, false), (1, true)]
         .map(|(mark_id, adopts_all_shards)| StateMark {
             id: mark_id,
             adopts_all_shards,
         });
     let mut set_mark = |expected_mark_id, state_mark| {
         group_0.run(ClusterCommand::SetStateMark {
-            expected_mark: expected_mark_id,
+            expected_mark_id,
             state_mark,
         })
     };
@@ -209,8 +209,8 @@ fn state_mark_is_replaced_only_by_compare_and_swap() {
         Ok(ClusterSuccess::StateMark(first_mark))
     );
     assert_eq!(
-        set_mark(Some(1), authoritative_first_mark),
-        Ok(ClusterSuccess::StateMark(authoritative_first_mark))
+        set_mark(Some(1), first_mark_adopting_shards),
+        Ok(ClusterSuccess::StateMark(first_mark_adopting_shards))
     );
     assert_eq!(
         set_mark(Some(1), second_mark),

@@ -49,14 +49,14 @@ fn complete_all_slot_moves(group_0: &mut GroupZero) {
             });
         let moving_slots =
             slots.filter(|(_, _, slot)| slot.disk == disk && !slot.sources.is_empty());
-        let slots = moving_slots
+        let repaired_slots = moving_slots
             .map(|(group_id, shard_index, _)| (group_id, shard_index))
             .collect();
         group_0
             .run(ClusterCommand::SlotsRepaired {
                 disk,
                 epoch: current_map.epoch,
-                slots,
+                slots: repaired_slots,
             })
             .unwrap();
     }
@@ -141,14 +141,14 @@ fn stale_or_invalid_slot_move_has_no_effect() {
         })
         .unwrap();
     let map_before = load_map(&group_0);
-    let (group_id, index) = (PlacementGroupId(0), ShardIndex::new(0).unwrap());
+    let (placement_group_id, shard_index) = (PlacementGroupId(0), ShardIndex::new(0).unwrap());
     let source_disk = map_before.groups[0].slots[0].disk;
-    let move_command = |epoch, from, new_disk_id| ClusterCommand::MoveSlots {
+    let move_command = |epoch, old_disk, new_disk_id| ClusterCommand::MoveSlots {
         epoch,
         moves: vec![SlotMove {
-            placement_group: group_id,
-            shard_index: index,
-            source_disk: from,
+            placement_group: placement_group_id,
+            shard_index,
+            source_disk: old_disk,
             destination_disk: DiskId(new_disk_id),
         }],
     };
@@ -347,7 +347,7 @@ fn unrepaired_slots_return_to_readmitted_node() {
 fn commit_with_shards_on_closed_node_is_rejected() {
     let mut group_0 = cluster_with_fourteen_nodes();
     let mut replica = empty_replica(GROUP);
-    let Ok(ClusterSuccess::Lease(lease)) =
+    let Ok(ClusterSuccess::Lease(lease_id)) =
         group_0.run(ClusterCommand::GrantLease { holder: "g".into() })
     else {
         panic!()
@@ -370,7 +370,15 @@ fn commit_with_shards_on_closed_node_is_rejected() {
     group_0.deliver_pending_fences(GROUP, &mut replica);
     let config_version = GroupHead::load(&replica.table).unwrap().config_version;
     let put_at_epoch = |replica: &mut Replica, sequence, epoch| {
-        let mut put = put_envelope(CommandId { lease, sequence }, "k", 5, etag(1));
+        let mut put = put_envelope(
+            CommandId {
+                lease: lease_id,
+                sequence,
+            },
+            "k",
+            5,
+            etag(1),
+        );
         put.config_version = config_version;
         if let IndexCommand::PutObject { stripes, .. } = &mut put.command {
             stripes[0].epoch = epoch;

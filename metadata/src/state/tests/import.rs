@@ -9,7 +9,7 @@ use crate::state::is_usage_consistent;
 use crate::table::Space;
 use tenfour_metadata_client::api::index::{
     AttributeChange, DeleteConditions, IndexCommand, IndexQuery, IndexRejection, IndexReply,
-    IndexResponse, IndexSuccess, NewVersion, Precondition, VersionListEntry, VersionsRequest,
+    IndexResponse, IndexSuccess, ListVersionsRequest, NewVersion, Precondition, VersionListEntry,
 };
 use tenfour_types::{Attributes, ForeignId, VersionId, VersionRef, Versioning};
 
@@ -21,7 +21,7 @@ struct SingleKeyFixture {
     next_sequence: u64,
 }
 
-fn imported_id(version_sequence: u64) -> VersionId {
+fn imported_version_id(version_sequence: u64) -> VersionId {
     VersionId::imported(
         version_sequence,
         format!("foreign-version-{version_sequence}")
@@ -88,9 +88,9 @@ impl SingleKeyFixture {
         })
     }
 
-    /// Deletes `version`, or adds a delete marker if it is `None`. Returns the id of the deleted
+    /// Deletes `version_ref`, or adds a delete marker if it is `None`. Returns the id of the deleted
     /// version or the new marker.
-    fn delete_version(&mut self, version: Option<VersionRef>) -> Option<VersionId> {
+    fn delete_version(&mut self, version_ref: Option<VersionRef>) -> Option<VersionId> {
         let marker_params = NewVersion {
             versioning: Versioning::Enabled,
             nonce: 7,
@@ -99,7 +99,7 @@ impl SingleKeyFixture {
         let command = IndexCommand::DeleteVersion {
             bucket: BUCKET,
             key: key("k"),
-            version,
+            version: version_ref,
             conditions: DeleteConditions::default(),
             marker_params,
             deleted_ms: 0,
@@ -119,7 +119,7 @@ impl SingleKeyFixture {
             let after = version_ids
                 .last()
                 .map(|id| ("k".to_owned(), Some(id.to_string().parse().unwrap())));
-            let request = VersionsRequest {
+            let request = ListVersionsRequest {
                 bucket: BUCKET,
                 prefix: String::new(),
                 delimiter: None,
@@ -147,20 +147,24 @@ fn imported_versions_are_sorted_by_id_and_inserted_only_once() {
         fixture.replica.backfill_usage(100);
         for version_sequence in insertion_order {
             assert_eq!(
-                fixture.insert_imported_version(imported_id(version_sequence)),
-                Ok(IndexSuccess::Version(imported_id(version_sequence)))
+                fixture.insert_imported_version(imported_version_id(version_sequence)),
+                Ok(IndexSuccess::Version(imported_version_id(version_sequence)))
             );
         }
         assert_eq!(
-            insertion_order.map(|order| fixture.insert_imported_version(imported_id(order))),
+            insertion_order
+                .map(|order| fixture.insert_imported_version(imported_version_id(order))),
             [INSERT_REJECTED, INSERT_REJECTED, INSERT_REJECTED]
         );
-        assert_eq!(fixture.list_version_ids(), [3, 2, 1].map(imported_id));
+        assert_eq!(
+            fixture.list_version_ids(),
+            [3, 2, 1].map(imported_version_id)
+        );
         assert!(is_usage_consistent(&fixture.replica.table).unwrap());
         for version_sequence in insertion_order {
             assert_eq!(
-                fixture.delete_version(Some(imported_id(version_sequence).to_ref())),
-                Some(imported_id(version_sequence))
+                fixture.delete_version(Some(imported_version_id(version_sequence).to_ref())),
+                Some(imported_version_id(version_sequence))
             );
         }
         assert_eq!(fixture.replica.row_count(Space::Objects), 0);
@@ -172,11 +176,11 @@ fn delete_marker_from_client_stays_current_when_versions_are_imported_later() {
     let mut fixture = SingleKeyFixture::new();
     let delete_marker_id = fixture.delete_version(None).unwrap();
     fixture
-        .insert_imported_version(imported_id(u64::MAX))
+        .insert_imported_version(imported_version_id(u64::MAX))
         .unwrap();
     assert_eq!(
         fixture.list_version_ids(),
-        [delete_marker_id, imported_id(u64::MAX)]
+        [delete_marker_id, imported_version_id(u64::MAX)]
     );
     assert_eq!(fixture.replica.object_version_and_size("k"), None);
 }
@@ -204,7 +208,9 @@ fn imported_null_version_replaces_only_an_older_imported_null_version() {
 #[test]
 fn deferred_tombstone_takes_effect_only_when_a_version_is_deleted() {
     let mut fixture = SingleKeyFixture::new();
-    fixture.insert_imported_version(imported_id(1)).unwrap();
+    fixture
+        .insert_imported_version(imported_version_id(1))
+        .unwrap();
     let add_tombstone = IndexCommand::AddImportTombstone {
         bucket: BUCKET,
         key: key("k"),
@@ -217,33 +223,40 @@ fn deferred_tombstone_takes_effect_only_when_a_version_is_deleted() {
         precondition: Precondition::Absent,
     };
     assert!(fixture.run(conditional_delete).is_err());
-    assert_eq!(fixture.delete_version(Some(imported_id(9).to_ref())), None);
-    fixture.insert_imported_version(imported_id(2)).unwrap();
+    assert_eq!(
+        fixture.delete_version(Some(imported_version_id(9).to_ref())),
+        None
+    );
+    fixture
+        .insert_imported_version(imported_version_id(2))
+        .unwrap();
 
     fixture
-        .delete_version(Some(imported_id(2).to_ref()))
+        .delete_version(Some(imported_version_id(2).to_ref()))
         .unwrap();
     assert_eq!(
-        fixture.insert_imported_version(imported_id(2)),
+        fixture.insert_imported_version(imported_version_id(2)),
         INSERT_REJECTED
     );
     fixture.run(add_tombstone).unwrap();
     assert_eq!(
-        fixture.insert_imported_version(imported_id(2)),
+        fixture.insert_imported_version(imported_version_id(2)),
         INSERT_REJECTED
     );
 }
 
 #[test]
 fn import_updates_attributes_only_until_a_client_changes_them() {
-    let imported_attributes = |legal_hold| AttributeChange::Imported {
+    let imported_attribute_change = |legal_hold| AttributeChange::Imported {
         tags: Vec::new(),
         retention: None,
         legal_hold,
     };
     let rejected_reply = Err(IndexRejection::PreconditionFailed);
     let mut fixture = SingleKeyFixture::new();
-    fixture.insert_imported_version(imported_id(1)).unwrap();
+    fixture
+        .insert_imported_version(imported_version_id(1))
+        .unwrap();
     fixture
         .run(IndexCommand::AddImportTombstone {
             bucket: BUCKET,
@@ -253,7 +266,7 @@ fn import_updates_attributes_only_until_a_client_changes_them() {
         .unwrap();
     for legal_hold in [true, false] {
         fixture
-            .change_attributes(imported_attributes(legal_hold))
+            .change_attributes(imported_attribute_change(legal_hold))
             .unwrap();
         let query = IndexQuery::Object {
             bucket: BUCKET,
@@ -269,17 +282,19 @@ fn import_updates_attributes_only_until_a_client_changes_them() {
         .change_attributes(AttributeChange::LegalHold(true))
         .unwrap();
     assert_eq!(
-        fixture.change_attributes(imported_attributes(false)),
+        fixture.change_attributes(imported_attribute_change(false)),
         rejected_reply
     );
     // New versions of the key are still imported.
-    fixture.insert_imported_version(imported_id(2)).unwrap();
+    fixture
+        .insert_imported_version(imported_version_id(2))
+        .unwrap();
 
     let mut fixture = SingleKeyFixture::new();
     let put = fixture.next_put_command();
     fixture.run(put).unwrap();
     assert_eq!(
-        fixture.change_attributes(imported_attributes(true)),
+        fixture.change_attributes(imported_attribute_change(true)),
         rejected_reply
     );
 }
@@ -296,7 +311,7 @@ fn tombstone_keeps_a_key_deleted_until_it_is_cleared() {
         .unwrap();
     fixture.run(delete_command("k")).unwrap();
     assert_eq!(
-        fixture.insert_imported_version(imported_id(1)),
+        fixture.insert_imported_version(imported_version_id(1)),
         INSERT_REJECTED
     );
     for existed in [true, false] {

@@ -62,7 +62,7 @@ fn lifecycle_scan_progress_never_moves_backwards() {
 #[test]
 fn version_that_became_current_again_is_not_expired_as_noncurrent() {
     let mut replica = Replica::new();
-    let new_version = |nonce| NewVersion {
+    let new_version_params = |nonce| NewVersion {
         versioning: Versioning::Enabled,
         nonce,
         ..Default::default()
@@ -81,7 +81,7 @@ fn version_that_became_current_again_is_not_expired_as_noncurrent() {
                 precondition,
                 manifest,
                 stripes,
-                new_version: new_version(sequence),
+                new_version: new_version_params(sequence),
             },
             other => panic!("{other:?}"),
         };
@@ -101,7 +101,7 @@ fn version_that_became_current_again_is_not_expired_as_noncurrent() {
                 is_noncurrent: only_if_noncurrent,
                 ..DeleteConditions::default()
             },
-            marker_params: new_version(9),
+            marker_params: new_version_params(9),
             deleted_ms: 1,
             bypass_governance: false,
         };

@@ -45,13 +45,13 @@ fn naive_listing(keys: &BTreeSet<String>, request: &ListRequest) -> (Vec<String>
         }))
     };
     let entries: BTreeSet<String> = keys.iter().filter_map(to_listing_entry).collect();
-    let is_after_start_key = |entry: &&String| {
+    let is_after_cursor = |entry: &&String| {
         request
             .after
             .as_ref()
             .is_none_or(|start_after| *entry > start_after)
     };
-    let entries: Vec<String> = entries.iter().filter(is_after_start_key).cloned().collect();
+    let entries: Vec<String> = entries.iter().filter(is_after_cursor).cloned().collect();
     let limit = request.limit as usize;
     (
         entries.iter().take(limit).cloned().collect(),

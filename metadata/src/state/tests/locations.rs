@@ -7,7 +7,7 @@
 
 use super::cluster::GroupZero;
 use super::*;
-use crate::state::{load_locations, load_splits, prepare_restored_state};
+use crate::state::{load_locations, load_split_status, prepare_restored_state};
 use std::collections::BTreeSet;
 use tenfour_metadata_client::api::cluster::{
     ClusterCommand, ClusterRejection, GroupLocations, GroupMove,
@@ -18,11 +18,15 @@ fn current_locations(group_0: &GroupZero) -> GroupLocations {
     load_locations(&group_0.table).unwrap().unwrap()
 }
 
-fn move_command(group_id: u16, from_replica: u64, to_replica: u64) -> ClusterCommand {
+fn move_command(
+    group_id: u16,
+    source_replica_id: u64,
+    destination_replica_id: u64,
+) -> ClusterCommand {
     ClusterCommand::MoveGroup {
         group: MetaGroupId(group_id),
-        source_replica: from_replica,
-        destination_replica: to_replica,
+        source_replica: source_replica_id,
+        destination_replica: destination_replica_id,
     }
 }
 
@@ -89,11 +93,11 @@ fn moves_run_one_at_a_time_and_end_when_the_location_is_reported() {
         BTreeSet::from([2, 3, 4])
     );
 
-    for (from_replica, to_replica) in [(1, 5), (2, 3), (2, 2)] {
+    for (source_replica_id, destination_replica_id) in [(1, 5), (2, 3), (2, 2)] {
         assert_eq!(
-            group_0.run(move_command(1, from_replica, to_replica)),
+            group_0.run(move_command(1, source_replica_id, destination_replica_id)),
             Err(ClusterRejection::CannotMove(GROUP)),
-            "move from replica {from_replica} to replica {to_replica}"
+            "move from replica {source_replica_id} to replica {destination_replica_id}"
         );
     }
     group_0.run(move_command(1, 4, 1)).unwrap();
@@ -159,7 +163,10 @@ fn split_and_move_are_mutually_exclusive_and_child_inherits_location() {
     group_0
         .run(ClusterCommand::SplitDone { child_group })
         .unwrap();
-    assert_eq!(load_splits(&group_0.table).unwrap().current_split, None);
+    assert_eq!(
+        load_split_status(&group_0.table).unwrap().current_split,
+        None
+    );
     group_0.run(move_command(3, 2, 5)).unwrap();
 
     // A restore clears the locations, which means that every replica hosts all groups.

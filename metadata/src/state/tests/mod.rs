@@ -100,17 +100,19 @@ pub(super) fn stripe_with_extent(
     )
 }
 
-/// Builds enough stripes to hold `bytes` bytes, with one extent for each.
+/// Builds enough stripes to hold `total_bytes` bytes, with one extent for each.
 pub(super) fn stripes_with_extents(
     command_id: CommandId,
-    bytes: u64,
+    total_bytes: u64,
 ) -> (Vec<StripeRow>, Vec<Extent>) {
     let stripe_bytes = 10 * MIB;
-    let stripe_lengths = (0..bytes.div_ceil(stripe_bytes))
-        .map(|index| (bytes - index * stripe_bytes).min(stripe_bytes) as u32);
+    let stripe_lengths = (0..total_bytes.div_ceil(stripe_bytes))
+        .map(|index| (total_bytes - index * stripe_bytes).min(stripe_bytes) as u32);
     stripe_lengths
         .enumerate()
-        .map(|(stripe_number, bytes)| stripe_with_extent(command_id, stripe_number as u64, bytes))
+        .map(|(stripe_number, data_bytes)| {
+            stripe_with_extent(command_id, stripe_number as u64, data_bytes)
+        })
         .unzip()
 }
 
@@ -332,9 +334,15 @@ impl Replica {
 
     pub(super) fn apply_fence(&mut self, fence: Fence) {
         self.last_fence_number += 1;
-        let number = self.last_fence_number;
-        self.run_command(id(0, 0), IndexCommand::Fence { number, fence })
-            .unwrap();
+        let fence_number = self.last_fence_number;
+        self.run_command(
+            id(0, 0),
+            IndexCommand::Fence {
+                fence_number,
+                fence,
+            },
+        )
+        .unwrap();
     }
 
     pub(super) fn publish_watermark(
@@ -399,35 +407,36 @@ impl Replica {
     }
 
     pub(super) fn live_bytes_per_stripe(&self) -> Vec<(StripeId, u32)> {
-        let IndexResponse::Stripes(rows) = self.query(&IndexQuery::Stripes {
+        let IndexResponse::Stripes(stripe_rows) = self.query(&IndexQuery::Stripes {
             after: None,
             limit: u32::MAX,
         }) else {
             panic!("unexpected response type")
         };
-        rows.into_iter()
+        stripe_rows
+            .into_iter()
             .map(|row| (row.id, row.live_bytes))
             .collect()
     }
 
     /// Advances the usage backfill, which adds existing rows to the usage counters. Covers up to
-    /// `limit` rows, or all rows if `limit` is `u32::MAX`.
-    pub(super) fn backfill_usage(&mut self, limit: u32) {
-        let command_count = if limit == u32::MAX { 9 } else { 1 };
+    /// `max_rows` rows, or all rows if `max_rows` is `u32::MAX`.
+    pub(super) fn backfill_usage(&mut self, max_rows: u32) {
+        let command_count = if max_rows == u32::MAX { 9 } else { 1 };
         for _ in 0..command_count {
-            self.run_command(id(0, 0), IndexCommand::CountUsage { limit })
+            self.run_command(id(0, 0), IndexCommand::CountUsage { limit: max_rows })
                 .unwrap();
         }
     }
 
     /// Returns the bucket's usage, or `None` until the usage backfill has finished.
     pub(super) fn usage(&self) -> Option<Usage> {
-        let IndexResponse::Usage(usage) = self.query(&IndexQuery::Usage {
+        let IndexResponse::Usage(usage_per_bucket) = self.query(&IndexQuery::Usage {
             buckets: vec![BUCKET],
         }) else {
             panic!("unexpected response type")
         };
-        usage.map(|usage| usage[0].used)
+        usage_per_bucket.map(|usage| usage[0].used)
     }
 
     pub(super) fn row_count(&self, space: Space) -> usize {

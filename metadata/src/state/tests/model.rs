@@ -36,12 +36,12 @@ pub(super) enum Op {
         part_number: u32,
         bytes: u64,
     },
-    Complete {
+    CompleteUpload {
         lease_id: u64,
         upload_index_from_newest: usize,
         leading_parts_to_skip: usize,
     },
-    Abort {
+    AbortUpload {
         lease_id: u64,
         upload_index_from_newest: usize,
     },
@@ -60,7 +60,7 @@ pub(super) enum Op {
     EndLease2,
     CloseBucket,
     ReopenBucket,
-    AdvanceConfig,
+    AdvanceConfigVersion,
     BackfillStripeIndex {
         limit: u32,
     },
@@ -70,27 +70,27 @@ pub(super) enum Op {
 }
 
 pub(super) fn ops_strategy(max_ops: usize) -> impl Strategy<Value = Vec<Op>> {
-    let (lease_ids, name, etag_seed, precondition) =
+    let (lease_id, key_index, etag_seed, precondition_choice) =
         (1..3u64, 0..OBJECT_KEYS.len(), 0..3u64, 0..5usize);
-    let upload = 0..4usize;
+    let upload_index = 0..4usize;
     let op = prop_oneof![
-        8 => (lease_ids.clone(), name.clone(), etag_seed.clone(), precondition.clone())
-            .prop_map(|(lease_ids, name, etag_seed, precondition)| Op::Put { lease_id: lease_ids, key_index: name, etag_seed, precondition_choice: precondition }),
-        4 => (lease_ids.clone(), name.clone(), etag_seed, precondition)
-            .prop_map(|(lease_ids, name, etag_seed, precondition)| Op::Delete { lease_id: lease_ids, key_index: name, etag_seed, precondition_choice: precondition }),
-        2 => (lease_ids.clone(), name.clone()).prop_map(|(lease_ids, name)| Op::CreateUpload { lease_id: lease_ids, key_index: name }),
-        2 => (lease_ids.clone(), name).prop_map(|(lease_ids, name)| Op::Repack { lease_id: lease_ids, key_index: name }),
-        6 => (lease_ids.clone(), upload.clone(), 1..4u32, prop_oneof![Just(3), Just(6 * MIB), Just(23 * MIB)])
-            .prop_map(|(lease_ids, upload, number, bytes)| Op::PutPart { lease_id: lease_ids, upload_index_from_newest: upload, part_number: number, bytes }),
-        3 => (lease_ids.clone(), upload.clone(), 0..3usize)
-            .prop_map(|(lease_ids, upload, skipped_parts)| Op::Complete { lease_id: lease_ids, upload_index_from_newest: upload, leading_parts_to_skip: skipped_parts }),
-        1 => (lease_ids.clone(), upload).prop_map(|(lease_ids, upload)| Op::Abort { lease_id: lease_ids, upload_index_from_newest: upload }),
+        8 => (lease_id.clone(), key_index.clone(), etag_seed.clone(), precondition_choice.clone())
+            .prop_map(|(lease_id, key_index, etag_seed, precondition_choice)| Op::Put { lease_id, key_index, etag_seed, precondition_choice }),
+        4 => (lease_id.clone(), key_index.clone(), etag_seed, precondition_choice)
+            .prop_map(|(lease_id, key_index, etag_seed, precondition_choice)| Op::Delete { lease_id, key_index, etag_seed, precondition_choice }),
+        2 => (lease_id.clone(), key_index.clone()).prop_map(|(lease_id, key_index)| Op::CreateUpload { lease_id, key_index }),
+        2 => (lease_id.clone(), key_index).prop_map(|(lease_id, key_index)| Op::Repack { lease_id, key_index }),
+        6 => (lease_id.clone(), upload_index.clone(), 1..4u32, prop_oneof![Just(3), Just(6 * MIB), Just(23 * MIB)])
+            .prop_map(|(lease_id, upload_index, number, bytes)| Op::PutPart { lease_id, upload_index_from_newest: upload_index, part_number: number, bytes }),
+        3 => (lease_id.clone(), upload_index.clone(), 0..3usize)
+            .prop_map(|(lease_id, upload_index, skipped_parts)| Op::CompleteUpload { lease_id, upload_index_from_newest: upload_index, leading_parts_to_skip: skipped_parts }),
+        1 => (lease_id.clone(), upload_index).prop_map(|(lease_id, upload_index)| Op::AbortUpload { lease_id, upload_index_from_newest: upload_index }),
         8 => (0..64usize).prop_map(|age| Op::ResendCommand { command_index_from_newest: age }),
-        4 => (lease_ids, any::<bool>(), any::<bool>())
-            .prop_map(|(lease_ids, advances_commands, advances_reads)| Op::PublishWatermark { lease_id: lease_ids, advances_command_watermark: advances_commands, advances_read_watermark: advances_reads }),
+        4 => (lease_id, any::<bool>(), any::<bool>())
+            .prop_map(|(lease_id, advances_commands, advances_reads)| Op::PublishWatermark { lease_id, advances_command_watermark: advances_commands, advances_read_watermark: advances_reads }),
         2 => (1..4u32).prop_map(|limit| Op::BackfillStripeIndex { limit }),
         2 => (1..4u32).prop_map(|limit| Op::BackfillUsage { limit }),
-        1 => prop_oneof![4 => Just(Op::CloseBucket), 8 => Just(Op::ReopenBucket), 4 => Just(Op::AdvanceConfig), 1 => Just(Op::EndLease2)],
+        1 => prop_oneof![4 => Just(Op::CloseBucket), 8 => Just(Op::ReopenBucket), 4 => Just(Op::AdvanceConfigVersion), 1 => Just(Op::EndLease2)],
     ];
     prop::collection::vec(op, 1..max_ops)
 }
@@ -356,7 +356,7 @@ impl ModelHarness {
                 self.replica.apply_fence(Fence::BucketReopened(BUCKET));
                 self.model.is_bucket_closed = false;
             }
-            Op::AdvanceConfig => {
+            Op::AdvanceConfigVersion => {
                 self.model.config_version += 1;
                 self.replica
                     .apply_fence(Fence::Config(ConfigVersion(self.model.config_version)));
@@ -368,13 +368,13 @@ impl ModelHarness {
             }
             Op::BackfillUsage { limit } => self.replica.backfill_usage(limit),
             ref client_op => {
-                if let Some((id, command)) = self.build_command(client_op) {
+                if let Some((command_id, command)) = self.build_command(client_op) {
                     // Every seventh command uses the previous configuration version.
-                    let version_lag = u64::from(id.sequence.is_multiple_of(7));
+                    let version_lag = u64::from(command_id.sequence.is_multiple_of(7));
                     let config_version =
                         ConfigVersion(self.model.config_version.saturating_sub(version_lag));
                     let envelope = Envelope {
-                        id,
+                        id: command_id,
                         config_version,
                         command,
                     };
@@ -387,28 +387,33 @@ impl ModelHarness {
 
     fn apply_and_compare(&mut self, envelope: &Envelope<IndexCommand>) {
         let reply = self.replica.apply_envelope(envelope);
-        let expected = self.model.apply(envelope);
-        if reply != expected {
+        let expected_reply = self.model.apply(envelope);
+        if reply != expected_reply {
             // The replies may differ in one case: a repeated `CompleteUpload`. The replica forgets
             // a completed upload once its object is gone and the object's data has been freed. The
             // model never forgets it.
-            let is_completed_object_replaced = matches!(expected, Ok(IndexSuccess::Completed { version_command_id: version, .. })
+            let is_completed_object_replaced = matches!(expected_reply, Ok(IndexSuccess::Completed { version_command_id: version, .. })
                 if self.model.objects.values().all(|(stored_version, _, _)| *stored_version != version));
             assert!(
                 is_completed_object_replaced && reply == Err(IndexRejection::NoSuchUpload),
-                "{envelope:?}: got {reply:?}, expected {expected:?}"
+                "{envelope:?}: got {reply:?}, expected {expected_reply:?}"
             );
             self.model.replies.insert(envelope.id, reply);
         }
     }
 
-    fn publish_watermark(&mut self, lease_id: u64, advances_commands: bool, advances_reads: bool) {
-        let commands_below = if advances_commands {
+    fn publish_watermark(
+        &mut self,
+        lease_id: u64,
+        advances_command_watermark: bool,
+        advances_read_watermark: bool,
+    ) {
+        let commands_below = if advances_command_watermark {
             self.last_sequence.saturating_sub(5)
         } else {
             0
         };
-        let reads_below = if advances_reads {
+        let reads_below = if advances_read_watermark {
             self.replica.applied_index
         } else {
             0
@@ -451,15 +456,15 @@ impl ModelHarness {
                 precondition_choice,
             } => {
                 let size = [0, 1, 13 * MIB][last_sequence as usize % 3];
-                let id = id(lease_id, last_sequence);
+                let command_id = id(lease_id, last_sequence);
                 let command = put_command(
-                    id,
+                    command_id,
                     OBJECT_KEYS[key_index],
                     size,
                     etag(etag_seed),
                     build_precondition(key_index, etag_seed, precondition_choice),
                 );
-                (id, into_shared_stripe(id, command))
+                (command_id, into_shared_stripe(command_id, command))
             }
             Op::Delete {
                 lease_id,
@@ -481,9 +486,10 @@ impl ModelHarness {
                 lease_id,
                 key_index,
             } => {
-                let id = id(lease_id, last_sequence);
-                self.uploads.push((UploadId(id), OBJECT_KEYS[key_index]));
-                (id, create_upload_command(OBJECT_KEYS[key_index]))
+                let command_id = id(lease_id, last_sequence);
+                self.uploads
+                    .push((UploadId(command_id), OBJECT_KEYS[key_index]));
+                (command_id, create_upload_command(OBJECT_KEYS[key_index]))
             }
             Op::PutPart {
                 lease_id,
@@ -492,13 +498,13 @@ impl ModelHarness {
                 bytes,
             } => {
                 let (upload_id, key_name) = self.recent_upload(upload_index_from_newest)?;
-                let id = id(lease_id, last_sequence);
+                let command_id = id(lease_id, last_sequence);
                 (
-                    id,
-                    put_part_command(id, key_name, upload_id, part_number, bytes),
+                    command_id,
+                    put_part_command(command_id, key_name, upload_id, part_number, bytes),
                 )
             }
-            Op::Complete {
+            Op::CompleteUpload {
                 lease_id,
                 upload_index_from_newest,
                 leading_parts_to_skip,
@@ -515,10 +521,13 @@ impl ModelHarness {
                     .skip(leading_parts_to_skip)
                     .map(|(number, (version, bytes))| (number, version, bytes))
                     .collect();
-                let id = id(lease_id, last_sequence);
-                (id, complete_upload_command(id, key_name, upload_id, &parts))
+                let command_id = id(lease_id, last_sequence);
+                (
+                    command_id,
+                    complete_upload_command(command_id, key_name, upload_id, &parts),
+                )
             }
-            Op::Abort {
+            Op::AbortUpload {
                 lease_id,
                 upload_index_from_newest,
             } => {
@@ -536,10 +545,10 @@ impl ModelHarness {
                 lease_id,
                 key_index,
             } => {
-                let id = id(lease_id, last_sequence);
+                let command_id = id(lease_id, last_sequence);
                 (
-                    id,
-                    repack_command(&self.replica, id, OBJECT_KEYS[key_index]),
+                    command_id,
+                    repack_command(&self.replica, command_id, OBJECT_KEYS[key_index]),
                 )
             }
             _ => return None,
@@ -556,14 +565,14 @@ impl ModelHarness {
 
     fn assert_same_objects(&self) {
         for key_name in OBJECT_KEYS {
-            let expected = self
+            let expected_version_and_size = self
                 .model
                 .objects
                 .get(key_name)
                 .map(|(version, size, _)| (*version, *size));
             assert_eq!(
                 self.replica.object_version_and_size(key_name),
-                expected,
+                expected_version_and_size,
                 "{key_name}"
             );
         }
@@ -584,11 +593,11 @@ impl ModelHarness {
             .sum();
         assert!(is_stripe_index_consistent(&self.replica.table).unwrap());
         self.replica.backfill_usage(u32::MAX);
-        let expected = Usage {
+        let expected_usage = Usage {
             objects: self.model.objects.len() as u64,
             bytes: object_bytes + part_bytes,
         };
-        assert_eq!(self.replica.usage(), Some(expected));
+        assert_eq!(self.replica.usage(), Some(expected_usage));
         let live_bytes: u64 = self
             .replica
             .live_bytes_per_stripe()

@@ -2,7 +2,7 @@
 //! pin belongs to a lease (a gateway's session), and is identified by the id of the command that
 //! created it.
 
-use super::splits::{find_key_names, remove_rows_of_other_group, split_off_child};
+use super::splits::{find_key_names, split_off_child, trim_after_split};
 use super::{BUCKET, MIB, Replica, delete_command, etag, id, key, put_envelope};
 use crate::table::Space;
 use tenfour_metadata_client::api::index::{Fence, IndexCommand, IndexRejection};
@@ -32,14 +32,14 @@ fn unpin_command(
 /// Stores and deletes an object, using sequence numbers `sequence` and `sequence + 1` of lease 1.
 /// Returns the id of the PUT command, which identifies the object's version.
 fn put_and_delete(replica: &mut Replica, sequence: u64, key_name: &str, size: u64) -> CommandId {
-    let version = id(1, sequence);
+    let version_command_id = id(1, sequence);
     replica
-        .apply_envelope(&put_envelope(version, key_name, size, etag(1)))
+        .apply_envelope(&put_envelope(version_command_id, key_name, size, etag(1)))
         .unwrap();
     replica
         .run_command(id(1, sequence + 1), delete_command(key_name))
         .unwrap();
-    version
+    version_command_id
 }
 
 fn total_live_bytes(replica: &Replica) -> u64 {
@@ -63,10 +63,10 @@ fn only_the_pinned_version_is_kept_until_its_last_pin_is_removed() {
         Some(25 * MIB)
     );
     assert_eq!(total_live_bytes(&replica), 25 * MIB);
-    for (sequence, key_name, version) in
+    for (sequence, key_name, version_command_id) in
         [(6, "other", unpinned_version), (7, "other", pinned_version)]
     {
-        let reply = replica.run_command(id(1, sequence), pin_command(key_name, version));
+        let reply = replica.run_command(id(1, sequence), pin_command(key_name, version_command_id));
         assert_eq!(reply, Err(IndexRejection::NoSuchVersion));
     }
 
@@ -118,15 +118,15 @@ fn pins_follow_their_key_in_a_split() {
     parent_replica.backfill_usage(u32::MAX);
     for (sequence, moves_to_child, size) in [(1, false, 7), (4, true, 100)] {
         let key_name = find_key_names(1, moves_to_child).remove(0);
-        let version = put_and_delete(&mut parent_replica, sequence, &key_name, size);
-        let pin = pin_command(&key_name, version);
+        let version_command_id = put_and_delete(&mut parent_replica, sequence, &key_name, size);
+        let pin = pin_command(&key_name, version_command_id);
         parent_replica
             .run_command(id(1, sequence + 2), pin)
             .unwrap();
     }
     let mut child_replica = split_off_child(&mut parent_replica, |_| {});
     for (replica, expected_bytes) in [(&mut parent_replica, 7), (&mut child_replica, 100)] {
-        remove_rows_of_other_group(replica);
+        trim_after_split(replica);
         replica.drain_release_queue();
         assert_eq!(total_live_bytes(replica), expected_bytes);
     }

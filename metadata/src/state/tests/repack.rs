@@ -171,12 +171,12 @@ fn repack_preserves_object_and_releases_old_extents() {
     replica
         .apply_envelope(&put_envelope(id(1, 1), "k", small_object_bytes, etag(1)))
         .unwrap();
-    let (repack, stale_repack) = (
+    let (first_repack, stale_repack) = (
         repack_command(&replica, id(1, 2), "k"),
         repack_command(&replica, id(2, 3), "k"),
     );
     assert_eq!(
-        replica.run_command(id(1, 2), repack),
+        replica.run_command(id(1, 2), first_repack),
         Ok(IndexSuccess::Done)
     );
     assert_eq!(
@@ -203,12 +203,12 @@ fn repack_preserves_object_and_releases_old_extents() {
         )]
     );
 
-    let repack = repack_command(&replica, id(1, 4), "k");
+    let outdated_repack = repack_command(&replica, id(1, 4), "k");
     replica
         .apply_envelope(&put_envelope(id(1, 5), "k", 7, etag(1)))
         .unwrap();
     assert_eq!(
-        replica.run_command(id(1, 4), repack),
+        replica.run_command(id(1, 4), outdated_repack),
         Err(IndexRejection::PreconditionFailed),
         "a repack of an object that has since been overwritten should fail"
     );

@@ -43,15 +43,13 @@ fn replace_disk(group_0: &mut GroupZero, node_id: u32, disk_id: u32) -> DiskId {
 /// Returns the placement group slots that were moved to `disk` and whose shards have not yet been
 /// rebuilt there.
 fn moving_slots(map: &ClusterMap, disk: DiskId) -> Vec<(PlacementGroupId, ShardIndex)> {
-    let slots =
-        (0..)
-            .map(PlacementGroupId)
-            .zip(&map.groups)
-            .flat_map(|(group_id, placement_group)| {
-                ShardIndex::all()
-                    .zip(&placement_group.slots)
-                    .map(move |(shard_index, slot)| ((group_id, shard_index), slot))
-            });
+    let slots = (0..).map(PlacementGroupId).zip(&map.groups).flat_map(
+        |(placement_group_id, placement_group)| {
+            ShardIndex::all()
+                .zip(&placement_group.slots)
+                .map(move |(shard_index, slot)| ((placement_group_id, shard_index), slot))
+        },
+    );
     let is_moving = |slot: &tenfour_placement::Slot| slot.disk == disk && !slot.sources.is_empty();
     slots
         .filter(|(_, slot)| is_moving(slot))
@@ -99,9 +97,9 @@ fn lost_disk_is_replaced_in_one_epoch_with_unique_id() {
         "no other slot should move"
     );
     assert_eq!(map_after.healthy_group_count(), 0);
-    for (group_id, shard_index) in slots {
+    for (placement_group_id, shard_index) in slots {
         assert_eq!(
-            map_after.groups[group_id.0 as usize]
+            map_after.groups[placement_group_id.0 as usize]
                 .slot(shard_index)
                 .sources,
             [DiskId(5)]
@@ -315,7 +313,7 @@ fn stripes_with_overrides(
         .collect()
 }
 
-fn clear_overrides_command(epoch: u64, shards: &[(u64, usize, u32)]) -> IndexCommand {
+fn clear_overrides_command(epoch: u64, override_entries: &[(u64, usize, u32)]) -> IndexCommand {
     let displaced_shard =
         |&(put_sequence, shard_index, disk_id): &(u64, usize, u32)| DisplacedShard {
             stripe: stripe_id(put_sequence),
@@ -324,7 +322,7 @@ fn clear_overrides_command(epoch: u64, shards: &[(u64, usize, u32)]) -> IndexCom
         };
     IndexCommand::ClearOverrides {
         epoch: Epoch(epoch),
-        shards: shards.iter().map(displaced_shard).collect(),
+        shards: override_entries.iter().map(displaced_shard).collect(),
     }
 }
 
@@ -396,14 +394,14 @@ fn override_is_cleared_only_if_override_and_slot_are_unchanged() {
 fn override_is_pointed_at_new_disk_unless_it_changed_meanwhile() {
     let mut replica = replica_with_overrides();
     replica.apply_fence(Fence::DisksClosed(vec![DiskId(60)]));
-    let relocate_command = |shards: &[(u64, usize, u32, u32)]| {
+    let spread_shards_command = |shards: &[(u64, usize, u32, u32)]| {
         let to_relocation =
-            |&(put_sequence, index, old_disk_id, new_disk_id): &(u64, usize, u32, u32)| {
-                let index = ShardIndex::new(index).unwrap();
+            |&(put_sequence, shard_index, old_disk_id, new_disk_id): &(u64, usize, u32, u32)| {
+                let shard_index = ShardIndex::new(shard_index).unwrap();
                 (
                     DisplacedShard {
                         stripe: stripe_id(put_sequence),
-                        shard_index: index,
+                        shard_index,
                         disk: DiskId(old_disk_id),
                     },
                     DiskId(new_disk_id),
@@ -419,7 +417,7 @@ fn override_is_pointed_at_new_disk_unless_it_changed_meanwhile() {
     // 2. The stripe is unknown.
     // 3. The stripe has no overrides.
     // 4. The new disk no longer accepts shards.
-    let ineffective_command = relocate_command(&[
+    let ineffective_command = spread_shards_command(&[
         (1, 3, 78, 50),
         (9, 3, 77, 50),
         (3, 3, 77, 50),
@@ -431,7 +429,7 @@ fn override_is_pointed_at_new_disk_unless_it_changed_meanwhile() {
     );
     for _ in 0..2 {
         assert_eq!(
-            replica.run_command(id(0, 0), relocate_command(&[(1, 3, 77, 50)])),
+            replica.run_command(id(0, 0), spread_shards_command(&[(1, 3, 77, 50)])),
             Ok(IndexSuccess::Done),
             "the command should be idempotent"
         );

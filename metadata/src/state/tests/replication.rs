@@ -5,12 +5,12 @@
 //! `ReplicationStatus::Replica` is S3's term, and marks a version that was received from another
 //! bucket.
 
-use super::splits::{find_key_names, remove_rows_of_other_group, split_off_child};
+use super::splits::{find_key_names, split_off_child, trim_after_split};
 use super::{BUCKET, GROUP, Replica, etag, id, key, manifest, stripes_with_extents};
 use tenfour_metadata_client::api::Envelope;
 use tenfour_metadata_client::api::index::replication::{
-    Attempt, BacklogView, ExistingVersionScan, QueueChange, ReplicationStatus, RuleFilter, Task,
-    TaskChange, TaskState, TaskWithDestinationIds,
+    BucketBacklog, ExistingVersionScan, QueueChange, ReplicationStatus, RuleFilter, Task,
+    TaskChange, TaskClaim, TaskState, TaskWithDestinationIds,
 };
 use tenfour_metadata_client::api::index::{
     AttributeChange, DeleteConditions, Fence, IndexCommand, IndexQuery, IndexRejection, IndexReply,
@@ -27,7 +27,7 @@ fn next_command_id(replica: &Replica) -> CommandId {
     id(1, replica.applied_index)
 }
 
-fn new_version() -> NewVersion {
+fn new_version_params() -> NewVersion {
     NewVersion {
         versioning: Versioning::Enabled,
         nonce: 9,
@@ -52,7 +52,7 @@ fn put_version_with_status(
         precondition: Precondition::None,
         manifest,
         stripes,
-        new_version: new_version(),
+        new_version: new_version_params(),
     };
     match replica.run_command(command_id, command) {
         Ok(IndexSuccess::Version(version_id)) => version_id,
@@ -74,7 +74,7 @@ fn delete_version(
             is_noncurrent: is_lifecycle_expiry,
             ..DeleteConditions::default()
         },
-        marker_params: new_version(),
+        marker_params: new_version_params(),
         deleted_ms: 0,
         bypass_governance: false,
     };
@@ -142,10 +142,13 @@ fn list_tasks(replica: &Replica, state: TaskState) -> Vec<TaskWithDestinationIds
 
 fn pending_tasks(replica: &Replica) -> Vec<Task> {
     let task_views = list_tasks(replica, TaskState::Pending);
-    task_views.into_iter().map(|view| view.task).collect()
+    task_views
+        .into_iter()
+        .map(|task_view| task_view.task)
+        .collect()
 }
 
-fn query_backlog(replica: &Replica) -> Option<BacklogView> {
+fn query_backlog(replica: &Replica) -> Option<BucketBacklog> {
     match replica.query(&IndexQuery::ReplicationBacklogs { after: None }) {
         IndexResponse::ReplicationBacklogs(mut views) => views.pop(),
         other => panic!("{other:?}"),
@@ -273,10 +276,10 @@ fn task_includes_destination_id_of_newer_replicated_version() {
     let task_views = list_tasks(&replica, TaskState::Pending);
     let destination_version_ids: Vec<_> = task_views
         .iter()
-        .map(|view| {
+        .map(|task_view| {
             (
-                view.destination_version_id.as_deref(),
-                view.newer_destination_version_id.as_deref(),
+                task_view.destination_version_id.as_deref(),
+                task_view.newer_destination_version_id.as_deref(),
             )
         })
         .collect();
@@ -318,9 +321,9 @@ fn only_one_of_two_gateways_claims_a_task() {
     put_version_with_status(&mut replica, "a", Some(Pending));
     let task = pending_tasks(&replica).remove(0);
     let claim_change = |holder_lease_id| TaskChange::Claim {
-        revision: Some(task.revision),
-        expected_attempt: None,
-        attempt: Attempt {
+        expected_revision: Some(task.revision),
+        expected_claim: None,
+        claim: TaskClaim {
             holder_lease: LeaseId(holder_lease_id),
             expires_ms: 5,
             previous_destination_version_id: None,
@@ -424,7 +427,7 @@ fn discarding_the_queue_is_rejected_if_config_version_is_stale() {
     let mut replica = Replica::new();
     put_version_with_status(&mut replica, "a", Some(Pending));
     replica.apply_fence(Fence::Config(ConfigVersion(2)));
-    let mut discard = |config_version| {
+    let mut discard_queue = |config_version| {
         let (bucket, change) = (BUCKET, QueueChange::Discard);
         replica.apply_envelope(&Envelope {
             id: id(0, 0),
@@ -433,10 +436,10 @@ fn discarding_the_queue_is_rejected_if_config_version_is_stale() {
         })
     };
     assert!(matches!(
-        discard(1),
+        discard_queue(1),
         Err(IndexRejection::StaleConfig { .. })
     ));
-    discard(2).unwrap();
+    discard_queue(2).unwrap();
     assert_eq!(
         (replication_status(&replica, "a"), query_backlog(&replica)),
         (None, None)
@@ -459,7 +462,7 @@ fn split_leaves_each_task_in_the_group_of_its_key() {
         bucket: BUCKET,
         key: key(&child_keys[0]),
         conditions: DeleteConditions::default(),
-        marker_params: new_version(),
+        marker_params: new_version_params(),
         deleted_ms: 900,
     };
     parent_replica
@@ -468,7 +471,7 @@ fn split_leaves_each_task_in_the_group_of_its_key() {
     let mut child_replica = split_off_child(&mut parent_replica, |_| {});
     for (replica, task_count) in [(&mut parent_replica, 5), (&mut child_replica, 8)] {
         assert_eq!(pending_tasks(replica).len(), task_count);
-        remove_rows_of_other_group(replica);
+        trim_after_split(replica);
         assert_eq!(pending_tasks(replica).len(), task_count);
         assert_eq!(pending_and_failed_counts(replica), (task_count as u64, 0));
     }

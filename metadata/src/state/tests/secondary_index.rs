@@ -92,7 +92,7 @@ fn stripe_index_is_backfilled_during_concurrent_changes() {
     let mut replica = Replica::new();
     (1..=40).for_each(|sequence| put_one_stripe_object(&mut replica, sequence));
     let selectors = [
-        StripeSelector::Group(PlacementGroupId(3)),
+        StripeSelector::PlacementGroup(PlacementGroupId(3)),
         StripeSelector::OverridesToDisk(DiskId(1)),
         StripeSelector::OverridesOfSlot(PlacementGroupId(10), shard_index(10)),
     ];
@@ -137,9 +137,9 @@ fn stripe_index_is_backfilled_during_concurrent_changes() {
     let rows = stripe_rows(&replica);
     assert!(rows.len() > 9 && rows.iter().any(|row| !row.overrides.is_empty()));
     let matches_selector = |row: &StripeRow, selector: &StripeSelector| match *selector {
-        StripeSelector::Group(group_id) => row.group == group_id,
-        StripeSelector::OverridesOfSlot(group_id, index) => {
-            row.group == group_id && row.override_for(index).is_some()
+        StripeSelector::PlacementGroup(placement_group_id) => row.group == placement_group_id,
+        StripeSelector::OverridesOfSlot(placement_group_id, index) => {
+            row.group == placement_group_id && row.override_for(index).is_some()
         }
         StripeSelector::OverridesToDisk(disk) => row
             .overrides
@@ -147,11 +147,13 @@ fn stripe_index_is_backfilled_during_concurrent_changes() {
             .any(|shard_override| shard_override.disk == disk),
     };
     let placement_group_ids = (0..PLACEMENT_GROUP_COUNT as u32).map(PlacementGroupId);
-    let slot_selectors = placement_group_ids.clone().flat_map(|group_id| {
-        (0..14).map(move |index| StripeSelector::OverridesOfSlot(group_id, shard_index(index)))
+    let slot_selectors = placement_group_ids.clone().flat_map(|placement_group_id| {
+        (0..14).map(move |index| {
+            StripeSelector::OverridesOfSlot(placement_group_id, shard_index(index))
+        })
     });
     let all_selectors: Vec<StripeSelector> = placement_group_ids
-        .map(StripeSelector::Group)
+        .map(StripeSelector::PlacementGroup)
         .chain(slot_selectors)
         .chain((0..3).map(DiskId).map(StripeSelector::OverridesToDisk))
         .collect();
@@ -264,7 +266,7 @@ fn selector_query_reads_only_matching_rows() {
         )
     };
     let (stripe_count, row_count, seek_count) =
-        measure_query(&[StripeSelector::Group(PlacementGroupId(3))]);
+        measure_query(&[StripeSelector::PlacementGroup(PlacementGroupId(3))]);
     assert_eq!(stripe_count, 500);
     assert!(
         row_count < 3 * stripe_count && seek_count < 5,
@@ -274,10 +276,10 @@ fn selector_query_reads_only_matching_rows() {
     // A node repeats this query to find shards that are assigned to it but stored on other disks.
     // Here there are none.
     let slot_selectors: BTreeSet<StripeSelector> = (100..700)
-        .map(|group_id| {
+        .map(|placement_group_id| {
             StripeSelector::OverridesOfSlot(
-                PlacementGroupId(group_id),
-                shard_index(group_id as usize % 14),
+                PlacementGroupId(placement_group_id),
+                shard_index(placement_group_id as usize % 14),
             )
         })
         .collect();

@@ -18,7 +18,7 @@ fn create_bucket(
     let name = BucketName::new(name).unwrap();
     let command = ClusterCommand::CreateBucketWithSettings {
         name,
-        owner: "root".into(),
+        owner_access_key: "root".into(),
         created_ms: 1,
         settings,
     };
@@ -32,10 +32,10 @@ fn change_bucket(group_0: &mut GroupZero, bucket: BucketId, change: BucketChange
     group_0.run(ClusterCommand::ChangeBucket { bucket, change })
 }
 
-fn load_settings(group_0: &GroupZero, bucket: BucketId) -> BucketSettings {
+fn load_settings(group_0: &GroupZero, bucket_id: BucketId) -> BucketSettings {
     (*cluster_config(&group_0.table)
         .unwrap()
-        .bucket_settings(bucket))
+        .bucket_settings(bucket_id))
     .clone()
 }
 
@@ -231,11 +231,11 @@ fn duplicate_change_applies_once() {
     let send_with_fixed_command_id = |group_0: &mut GroupZero, command: &ClusterCommand| {
         crate::state::apply_cluster_command(&mut group_0.table, Some(id(7, 7)), command).unwrap()
     };
-    let first_result = send_with_fixed_command_id(&mut group_0, &set_cors);
+    let first_outcome = send_with_fixed_command_id(&mut group_0, &set_cors);
     change_bucket(&mut group_0, bucket, document_change("cors", None)).unwrap();
     assert_eq!(
         send_with_fixed_command_id(&mut group_0, &set_cors),
-        first_result
+        first_outcome
     );
     assert!(
         load_settings(&group_0, bucket).documents.is_empty(),

@@ -151,11 +151,11 @@ fn restriping_replaces_one_part_unless_the_object_has_changed() {
         )
         .unwrap();
     let object_before_restripe = replica.object_version_and_size("parts");
-    let mut restripe = |sequence, source_version, part_number, size| {
+    let mut restripe = |sequence, source_manifest_version, part_number, size| {
         let (mut stripes, extents) = stripes_with_extents(id(1, sequence), size);
         stripes.iter_mut().for_each(|row| shorten_stripe(row, 8));
-        let copy = RestripedCopy {
-            source_manifest_version: source_version,
+        let restriped_copy = RestripedCopy {
+            source_manifest_version,
             part_number,
             extents,
             stripes,
@@ -167,7 +167,7 @@ fn restriping_replaces_one_part_unless_the_object_has_changed() {
                 bucket: BUCKET,
                 key,
                 version,
-                copy,
+                copy: restriped_copy,
             },
         )
     };
@@ -201,19 +201,20 @@ fn restriping_replaces_one_part_unless_the_object_has_changed() {
 #[test]
 fn cluster_map_allows_shortened_stripes_only_from_feature_level_4() {
     let mut group_0 = GroupZero::at_feature_level(Level(3));
-    for node in 1..=3 {
-        group_0.register_node(node, &[node]).unwrap();
+    for node_id in 1..=3 {
+        group_0.register_node(node_id, &[node_id]).unwrap();
     }
     group_0
         .run(ClusterCommand::BuildPlacementGroups { count: Some(8) })
         .unwrap();
-    let node_losses_command = |node_losses| ClusterCommand::SetToleratedNodeLosses { node_losses };
+    let set_node_losses_command =
+        |node_losses| ClusterCommand::SetToleratedNodeLosses { node_losses };
     let data_shard_range = |group_0: &GroupZero| {
         let shapes = cluster_map(&group_0.table).unwrap().allowed_shapes();
         shapes.start().data_shard_count()..=shapes.end().data_shard_count()
     };
     assert_eq!(
-        group_0.run(node_losses_command(1)),
+        group_0.run(set_node_losses_command(1)),
         Err(ClusterRejection::InvalidNodeTolerance)
     );
     assert_eq!(data_shard_range(&group_0), 10..=10);
@@ -223,10 +224,10 @@ fn cluster_map_allows_shortened_stripes_only_from_feature_level_4() {
     assert_eq!(data_shard_range(&group_0), 1..=8);
     for invalid_node_losses in [0, 3] {
         assert_eq!(
-            group_0.run(node_losses_command(invalid_node_losses)),
+            group_0.run(set_node_losses_command(invalid_node_losses)),
             Err(ClusterRejection::InvalidNodeTolerance)
         );
     }
-    group_0.run(node_losses_command(2)).unwrap();
+    group_0.run(set_node_losses_command(2)).unwrap();
     assert_eq!(data_shard_range(&group_0), 1..=2);
 }

@@ -135,7 +135,7 @@ pub(super) fn split_off_child(
     child
 }
 
-pub(super) fn remove_rows_of_other_group(replica: &mut Replica) {
+pub(super) fn trim_after_split(replica: &mut Replica) {
     for _ in 0..1000 {
         if is_trimmed(&replica.table, ConfigVersion(0)).unwrap() {
             return;
@@ -165,24 +165,24 @@ fn split_partitions_keys_without_loss_or_duplicates() {
         id(1, last_sequence)
     };
     for key_name in parent_keys.iter().chain(&child_keys) {
-        let put_id = next_command_id();
+        let put_command_id = next_command_id();
         parent
             .run_command(
-                put_id,
-                put_command(put_id, key_name, 7, etag(1), Precondition::None),
+                put_command_id,
+                put_command(put_command_id, key_name, 7, etag(1), Precondition::None),
             )
             .unwrap();
     }
     // Two objects share a stripe: one stays in the parent, and the other moves to the child.
     let (shared_stripe, _) = stripe_with_extent(id(1, 500), 0, 100);
     for (key_name, offset) in [(&parent_keys[0], 0), (&child_keys[0], 40)] {
-        let put_id = next_command_id();
+        let put_command_id = next_command_id();
         let extent = Extent {
             stripe: shared_stripe.id,
             offset,
             bytes: 40,
         };
-        let manifest = manifest(put_id, 40, etag(2), Body::Extents(vec![extent]));
+        let manifest = manifest(put_command_id, 40, etag(2), Body::Extents(vec![extent]));
         let (precondition, stripes) = (Precondition::None, vec![shared_stripe.clone()]);
         let command = IndexCommand::PutObject {
             bucket: BUCKET,
@@ -191,7 +191,7 @@ fn split_partitions_keys_without_loss_or_duplicates() {
             manifest,
             stripes,
         };
-        parent.run_command(put_id, command).unwrap();
+        parent.run_command(put_command_id, command).unwrap();
     }
     // Start three multipart uploads. Complete the first, and leave the other two in progress.
     let upload_ids: Vec<UploadId> = [&child_keys[1], &child_keys[2], &parent_keys[2]]
@@ -260,8 +260,8 @@ fn split_partitions_keys_without_loss_or_duplicates() {
             child.object_version_and_size(&child_keys[3]),
             Some((concurrent_put_id, 9))
         );
-        remove_rows_of_other_group(&mut parent);
-        remove_rows_of_other_group(&mut child);
+        trim_after_split(&mut parent);
+        trim_after_split(&mut child);
     }
     for replica in [&mut parent, &mut child] {
         replica.drain_release_queue();
@@ -313,27 +313,27 @@ fn recorded_replies_survive_split_and_child_accepts_new_commands() {
     let mut parent = Replica::new();
     parent.backfill_usage(u32::MAX);
     let key_name = &find_key_names(1, true)[0];
-    let (put_id, delete_id) = (id(1, 1), id(1, 2));
-    let put = put_command(put_id, key_name, 7, etag(1), Precondition::Absent);
-    let original_reply = parent.run_command(put_id, put.clone());
+    let (put_command_id, delete_command_id) = (id(1, 1), id(1, 2));
+    let put = put_command(put_command_id, key_name, 7, etag(1), Precondition::Absent);
+    let original_reply = parent.run_command(put_command_id, put.clone());
     let mut child = split_off_child(&mut parent, |_| {});
     assert_eq!(
         [
-            parent.run_command(put_id, put.clone()),
-            child.run_command(put_id, put)
+            parent.run_command(put_command_id, put.clone()),
+            child.run_command(put_command_id, put)
         ],
         [original_reply.clone(), original_reply]
     );
     child
-        .run_command(delete_id, delete_command(key_name))
+        .run_command(delete_command_id, delete_command(key_name))
         .unwrap();
     assert_eq!(child.object_version_and_size(key_name), None);
     assert_eq!(
-        child.readable_bytes(key_name, put_id),
+        child.readable_bytes(key_name, put_command_id),
         Some(7),
         "a read that started in the parent should be able to continue"
     );
-    let stripe_ids = vec![stripe_with_extent(put_id, 0, 7).0.id];
+    let stripe_ids = vec![stripe_with_extent(put_command_id, 0, 7).0.id];
     let query_stripe_states = |replica: &Replica| match replica.query(&IndexQuery::StripeStates {
         stripes: stripe_ids.clone(),
     }) {
@@ -345,7 +345,7 @@ fn recorded_replies_survive_split_and_child_accepts_new_commands() {
         [StripeState::Referenced { .. }]
     ));
     for replica in [&mut parent, &mut child] {
-        remove_rows_of_other_group(replica);
+        trim_after_split(replica);
         replica.drain_release_queue();
         replica.publish_watermark(1, 3, 0).unwrap();
         assert_eq!(query_stripe_states(replica), [StripeState::Garbage]);
@@ -361,11 +361,11 @@ fn split_preserves_total_quota() {
             .iter()
             .chain(&find_key_names(4, true)),
     ) {
-        let put_id = id(1, sequence);
+        let put_command_id = id(1, sequence);
         parent
             .run_command(
-                put_id,
-                put_command(put_id, key_name, 10, etag(1), Precondition::None),
+                put_command_id,
+                put_command(put_command_id, key_name, 10, etag(1), Precondition::None),
             )
             .unwrap();
     }
@@ -405,11 +405,11 @@ fn both_groups_recount_if_usage_of_moved_keys_is_unknown() {
             .iter()
             .chain(&find_key_names(3, true)),
     ) {
-        let put_id = id(1, sequence);
+        let put_command_id = id(1, sequence);
         parent
             .run_command(
-                put_id,
-                put_command(put_id, key_name, 10, etag(1), Precondition::None),
+                put_command_id,
+                put_command(put_command_id, key_name, 10, etag(1), Precondition::None),
             )
             .unwrap();
     }

@@ -8,25 +8,33 @@ use std::sync::Arc;
 fn apply_workload(store: &impl Store) -> Vec<IndexReply> {
     let mut replies = Vec::new();
     let mut log_index = 0;
-    let mut apply_batch = |commands: Vec<Envelope<IndexCommand>>| {
+    let mut apply_batch = |envelopes: Vec<Envelope<IndexCommand>>| {
         log_index += 1;
         let changes = store.read(|table| {
             let mut overlay = Overlay::new(table);
             if log_index == 1 {
                 init_object_group_tables(&mut overlay, GROUP)?;
             }
-            for command in &commands {
+            for command_envelope in &envelopes {
                 replies.push(apply_object_group_command(
                     &mut overlay,
                     log_index,
-                    command,
+                    command_envelope,
                 )?);
             }
             Ok(overlay.into_changes())
         });
         store.commit(changes.unwrap()).unwrap();
     };
-    let fence_envelope = |number, fence| envelope(id(0, 0), IndexCommand::Fence { number, fence });
+    let fence_envelope = |fence_number, fence| {
+        envelope(
+            id(0, 0),
+            IndexCommand::Fence {
+                fence_number,
+                fence,
+            },
+        )
+    };
     apply_batch(vec![
         fence_envelope(1, Fence::LeaseGranted(LeaseId(1))),
         fence_envelope(2, Fence::Config(ConfigVersion(0))),

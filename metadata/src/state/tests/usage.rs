@@ -13,14 +13,14 @@ use tenfour_metadata_client::api::cluster::{
 use tenfour_metadata_client::api::index::{IndexRejection, IndexSuccess, QuotaShare};
 use tenfour_types::{Attributes, BucketName, VersionRef, Versioning};
 
-fn set_quota_share(replica: &mut Replica, objects: Option<u64>, bytes: Option<u64>) {
+fn set_quota_share(replica: &mut Replica, max_objects: Option<u64>, max_bytes: Option<u64>) {
     let shares = vec![
         (MetaGroupId(2), QuotaShare::default()),
         (
             GROUP,
             QuotaShare {
-                max_objects: objects,
-                max_bytes: bytes,
+                max_objects,
+                max_bytes,
             },
         ),
     ];
@@ -100,8 +100,9 @@ fn parts_are_counted_when_uploaded_and_not_again_on_completion() {
     put_part(4, 2, 4 * MIB).unwrap();
     put_part(5, 1, 5 * MIB).unwrap();
     assert_eq!(replica.usage(), Some(Usage::of_parts(9 * MIB)));
-    let completion = complete_upload_command(id(1, 6), "k", upload_id, &[(1, id(1, 5), 5 * MIB)]);
-    replica.run_command(id(1, 6), completion).unwrap();
+    let complete_command =
+        complete_upload_command(id(1, 6), "k", upload_id, &[(1, id(1, 5), 5 * MIB)]);
+    replica.run_command(id(1, 6), complete_command).unwrap();
     assert_eq!(replica.usage(), Some(Usage::of_object(5 * MIB)));
     let other_upload_id = UploadId(id(1, 7));
     replica
@@ -113,9 +114,10 @@ fn parts_are_counted_when_uploaded_and_not_again_on_completion() {
             put_part_command(id(1, 8), "l", other_upload_id, 1, 3),
         )
         .unwrap();
-    let completion = complete_upload_command(id(1, 9), "l", other_upload_id, &[(1, id(1, 8), 3)]);
+    let complete_command =
+        complete_upload_command(id(1, 9), "l", other_upload_id, &[(1, id(1, 8), 3)]);
     assert_eq!(
-        replica.run_command(id(1, 9), completion),
+        replica.run_command(id(1, 9), complete_command),
         quota_exceeded(1, 0),
         "the completion should be rejected, and the upload's parts should be kept"
     );
@@ -261,21 +263,21 @@ fn quota_distribution_requires_current_revision_and_ends_with_bucket() {
     let name = BucketName::new("photos").unwrap();
     let create_command = ClusterCommand::CreateBucket {
         name,
-        owner: "root".into(),
+        owner_access_key: "root".into(),
         created_ms: 1,
     };
     let Ok(ClusterSuccess::Bucket(bucket)) = group_0.run(create_command) else {
         panic!("CreateBucket did not return a bucket")
     };
     let bucket_id = bucket.id;
-    let distribute_quota = |quota, bucket, expected_revision, share_bytes| {
+    let distribute_quota_command = |expected_quota, bucket_id, expected_revision, share_bytes| {
         let quota_share = QuotaShare {
             max_objects: None,
             max_bytes: Some(share_bytes),
         };
         ClusterCommand::DistributeQuota {
-            bucket,
-            quota,
+            bucket: bucket_id,
+            expected_quota,
             expected_revision,
             shares: vec![(GROUP, quota_share)],
         }
@@ -301,10 +303,11 @@ fn quota_distribution_requires_current_revision_and_ends_with_bucket() {
             })
             .unwrap();
     }
-    let distribute_new_quota =
-        |bucket, revision, share_bytes| distribute_quota(new_quota, bucket, revision, share_bytes);
+    let distribute_new_quota = |bucket_id, expected_revision, share_bytes| {
+        distribute_quota_command(new_quota, bucket_id, expected_revision, share_bytes)
+    };
     assert_eq!(
-        group_0.run(distribute_quota(old_quota, bucket_id, 0, 100)),
+        group_0.run(distribute_quota_command(old_quota, bucket_id, 0, 100)),
         Err(ClusterRejection::QuotaChanged),
         "shares computed from the old quota should be rejected"
     );
@@ -329,7 +332,10 @@ fn quota_distribution_requires_current_revision_and_ends_with_bucket() {
     let revision_and_byte_share = |replica: &Replica| match replica.query(&IndexQuery::Usage {
         buckets: vec![bucket_id],
     }) {
-        IndexResponse::Usage(Some(usage)) => (usage[0].share_revision, usage[0].share.max_bytes),
+        IndexResponse::Usage(Some(usage_per_bucket)) => (
+            usage_per_bucket[0].share_revision,
+            usage_per_bucket[0].share.max_bytes,
+        ),
         other => panic!("{other:?}"),
     };
     assert_eq!(revision_and_byte_share(&replica), (2, Some(6)));
@@ -383,7 +389,7 @@ fn bucket_limit_of_user_is_enforced_and_removed_with_the_user() {
         let name = BucketName::new(name).unwrap();
         group_0.run(ClusterCommand::CreateBucket {
             name,
-            owner: "eve".into(),
+            owner_access_key: "eve".into(),
             created_ms: 1,
         })
     };

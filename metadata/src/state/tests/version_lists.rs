@@ -10,7 +10,7 @@ use proptest::prelude::*;
 use proptest::sample::Index;
 use std::cell::Cell;
 use tenfour_metadata_client::api::index::{
-    ListRequest, VersionListEntry, VersionPage, VersionsRequest,
+    ListRequest, ListVersionsRequest, VersionListEntry, VersionPage,
 };
 use tenfour_types::{Attributes, VersionId, VersionRef, Versioning};
 
@@ -34,7 +34,7 @@ fn replica_with_versions(steps: &[(String, u8)]) -> Replica {
     replica
 }
 
-fn list_versions(table: &dyn Table, request: &VersionsRequest) -> VersionPage {
+fn list_versions(table: &dyn Table, request: &ListVersionsRequest) -> VersionPage {
     match query_object_group(table, 1, &IndexQuery::Versions(request.clone()))
         .unwrap()
         .response
@@ -44,9 +44,9 @@ fn list_versions(table: &dyn Table, request: &VersionsRequest) -> VersionPage {
     }
 }
 
-fn versions_request(delimiter: Option<&str>, limit: u32) -> VersionsRequest {
+fn versions_request(delimiter: Option<&str>, limit: u32) -> ListVersionsRequest {
     let (prefix, delimiter) = (String::new(), delimiter.map(str::to_owned));
-    VersionsRequest {
+    ListVersionsRequest {
         bucket: BUCKET,
         prefix,
         delimiter,
@@ -56,20 +56,20 @@ fn versions_request(delimiter: Option<&str>, limit: u32) -> VersionsRequest {
     }
 }
 
-fn common_prefix(key: &str, request: &VersionsRequest) -> Option<String> {
+fn common_prefix(key: &str, request: &ListVersionsRequest) -> Option<String> {
     let delimiter = request
         .delimiter
         .as_deref()
         .filter(|delimiter| !delimiter.is_empty())?;
-    let offset = key.strip_prefix(&request.prefix)?.find(delimiter)?;
-    Some(key[..request.prefix.len() + offset + delimiter.len()].to_owned())
+    let delimiter_position = key.strip_prefix(&request.prefix)?.find(delimiter)?;
+    Some(key[..request.prefix.len() + delimiter_position + delimiter.len()].to_owned())
 }
 
 /// Computes the listing page that S3 prescribes, by brute force over the ordered list of all
 /// versions. Returns the page's entries, and whether more follow.
 fn naive_listing(
     all_versions: &[VersionListEntry],
-    request: &VersionsRequest,
+    request: &ListVersionsRequest,
 ) -> (Vec<VersionListEntry>, bool) {
     let is_after_pagination_marker = |key: &str, version_id: VersionId| {
         let Some((key_marker, version_marker)) = &request.after else {
@@ -155,7 +155,7 @@ proptest! {
             };
             (entry.key.clone(), version)
         });
-        let request = VersionsRequest { prefix, delimiter, after, ..versions_request(None, limit) };
+        let request = ListVersionsRequest { prefix, delimiter, after, ..versions_request(None, limit) };
         let page = list_versions(&replica.table, &request);
         prop_assert_eq!((page.entries, page.has_more), naive_listing(&list_all_versions(&replica), &request));
     }

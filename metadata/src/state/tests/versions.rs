@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use std::collections::BTreeMap;
 use tenfour_metadata_client::api::index::{
     AttributeChange, DeleteConditions, EventKind, EventNotification, IndexRejection, IndexSuccess,
-    NewVersion, VersionEntry, VersionListEntry, VersionsRequest,
+    ListVersionsRequest, NewVersion, VersionEntry, VersionListEntry,
 };
 use tenfour_types::{Attributes, Retention, RetentionMode, VersionId, VersionRef, Versioning};
 
@@ -69,18 +69,18 @@ enum Op {
 }
 
 fn ops_strategy() -> impl Strategy<Value = Vec<Op>> {
-    let (name, version_choice, upload) = (0..KEY_NAMES.len(), 0..6usize, 0..3usize);
+    let (key_index, version_choice, upload_index) = (0..KEY_NAMES.len(), 0..6usize, 0..3usize);
     let op = prop_oneof![
-        10 => (name.clone(), 0..9usize, 0..9usize)
-            .prop_map(|(name, attributes_kind, precondition)| Op::Put { key_index: name, attributes_choice: attributes_kind, precondition_choice: precondition }),
-        8 => (name.clone(), version_choice.clone(), 0..12usize, any::<bool>())
-            .prop_map(|(name, version_choice, condition, bypass_governance)| Op::Delete { key_index: name, version_choice, condition_choice: condition, bypass_governance }),
-        4 => (name.clone(), version_choice, 0..7usize, any::<bool>())
-            .prop_map(|(name, version_choice, change, bypass_governance)| Op::ChangeAttributes { key_index: name, version_choice, change_choice: change, bypass_governance }),
-        2 => name.prop_map(|name| Op::CreateUpload { key_index: name }),
-        3 => (upload.clone(), 1..3u32, prop_oneof![Just(3), Just(6 * MIB)])
-            .prop_map(|(upload, number, bytes)| Op::PutPart { upload_index_from_newest: upload, part_number: number, bytes }),
-        3 => (upload, 0..9usize).prop_map(|(upload, attributes_kind)| Op::Complete { upload_index_from_newest: upload, attributes_kind }),
+        10 => (key_index.clone(), 0..9usize, 0..9usize)
+            .prop_map(|(key_index, attributes_kind, precondition)| Op::Put { key_index, attributes_choice: attributes_kind, precondition_choice: precondition }),
+        8 => (key_index.clone(), version_choice.clone(), 0..12usize, any::<bool>())
+            .prop_map(|(key_index, version_choice, condition, bypass_governance)| Op::Delete { key_index, version_choice, condition_choice: condition, bypass_governance }),
+        4 => (key_index.clone(), version_choice, 0..7usize, any::<bool>())
+            .prop_map(|(key_index, version_choice, change, bypass_governance)| Op::ChangeAttributes { key_index, version_choice, change_choice: change, bypass_governance }),
+        2 => key_index.prop_map(|key_index| Op::CreateUpload { key_index }),
+        3 => (upload_index.clone(), 1..3u32, prop_oneof![Just(3), Just(6 * MIB)])
+            .prop_map(|(upload_index, number, bytes)| Op::PutPart { upload_index_from_newest: upload_index, part_number: number, bytes }),
+        3 => (upload_index, 0..9usize).prop_map(|(upload_index, attributes_kind)| Op::Complete { upload_index_from_newest: upload_index, attributes_kind }),
         5 => (0..64usize).prop_map(|age| Op::ResendCommand { command_index_from_newest: age }),
         4 => (1..3u64).prop_map(|lease| Op::PublishReadWatermark { lease_id: lease }),
         3 => prop_oneof![3 => Just(true), 1 => Just(false)].prop_map(|is_enabled| Op::SetVersioning { is_enabled }),
@@ -316,15 +316,15 @@ impl Model {
                     });
                 };
                 let Attributes {
-                    id,
+                    id: version_id,
                     is_marker: is_delete_marker,
                     ..
                 } = self.versions_by_key[key_name][position].attributes;
                 self.remove_version(key_name, position, *bypass_governance)?;
                 self.events
-                    .extend(event_kind.map(|kind| (key_name.to_owned(), id, kind)));
+                    .extend(event_kind.map(|kind| (key_name.to_owned(), version_id, kind)));
                 Ok(IndexSuccess::VersionDeleted {
-                    version_id: Some(id),
+                    version_id: Some(version_id),
                     is_delete_marker,
                 })
             }
@@ -401,9 +401,9 @@ impl Model {
                 manifest,
                 ..
             } => {
-                if let Some(&(version, etag, _)) = self.completed_uploads.get(upload) {
+                if let Some(&(version_command_id, etag, _)) = self.completed_uploads.get(upload) {
                     return Ok(IndexSuccess::Completed {
-                        version_command_id: version,
+                        version_command_id,
                         etag,
                     });
                 }
@@ -425,9 +425,11 @@ impl Model {
                 new_version: version_params,
                 ..
             } => {
-                if let Some(&(version, etag, version_id)) = self.completed_uploads.get(upload) {
+                if let Some(&(version_command_id, etag, version_id)) =
+                    self.completed_uploads.get(upload)
+                {
                     return Ok(IndexSuccess::CompletedVersion {
-                        version_command_id: version,
+                        version_command_id,
                         etag,
                         version_id,
                     });
@@ -511,10 +513,10 @@ impl Model {
     ) -> Result<(), IndexRejection> {
         let version_id = version.attributes.id;
         let is_versioning_enabled = version_params.versioning == Versioning::Enabled;
-        let null_position = self
+        let null_version_position = self
             .version_position(key_name, Some(VersionRef::Null))
             .filter(|_| !is_versioning_enabled);
-        if let Some(position) = null_position {
+        if let Some(position) = null_version_position {
             self.check_object_lock(&self.versions_by_key[key_name][position], false)?;
         }
         let versions = self.versions_by_key.entry(key_name.to_owned()).or_default();
@@ -537,7 +539,7 @@ impl Model {
         if let Some(newest) = versions.first_mut() {
             newest.attributes.replaced_ms = version.modified_ms;
         }
-        if let Some(position) = null_position {
+        if let Some(position) = null_version_position {
             let removed_version = versions.remove(position);
             self.removed_versions.push(RemovedVersion {
                 key_name: key_name.to_owned(),
@@ -770,14 +772,14 @@ impl ModelHarness {
             ) => version_id,
             _ => VersionId::default(),
         };
-        let expected = self
-            .model
-            .apply(envelope, assigned_version_id, self.replica.applied_index);
-        if reply != expected {
+        let expected_reply =
+            self.model
+                .apply(envelope, assigned_version_id, self.replica.applied_index);
+        if reply != expected_reply {
             // The replies may differ in one case: a repeated request to complete an upload. The
             // replica forgets a completed upload once its version is deleted and the data freed.
             // The model never forgets it.
-            let is_upload_forgotten = match expected {
+            let is_upload_forgotten = match expected_reply {
                 Ok(
                     IndexSuccess::Completed {
                         version_command_id, ..
@@ -790,7 +792,7 @@ impl ModelHarness {
             };
             assert!(
                 is_upload_forgotten && reply == Err(IndexRejection::NoSuchUpload),
-                "{envelope:?}: got {reply:?}, expected {expected:?}"
+                "{envelope:?}: got {reply:?}, expected {expected_reply:?}"
             );
             self.model.replies.insert(envelope.id, reply);
         }
@@ -949,7 +951,7 @@ impl ModelHarness {
                     .unwrap_or_default();
                 let parts: Vec<_> = parts
                     .into_iter()
-                    .map(|(number, (version, bytes))| (number, version, bytes))
+                    .map(|(number, (part_command_id, bytes))| (number, part_command_id, bytes))
                     .collect();
                 let version_params =
                     self.build_version_params(command_id, attributes_choice, EventKind::Complete);
@@ -1170,7 +1172,7 @@ impl ModelHarness {
         }) else {
             panic!()
         };
-        let events = page.events.into_iter().map(|event| {
+        let actual_events = page.events.into_iter().map(|event| {
             (
                 event.number,
                 event.key.as_str().to_owned(),
@@ -1178,13 +1180,13 @@ impl ModelHarness {
                 event.notification.kind,
             )
         });
-        let pending_events = (0u64..)
+        let expected_events = (0u64..)
             .zip(&self.model.events)
             .skip(self.model.acknowledged_event_count);
-        let pending_events = pending_events.map(|(number, (key_name, version_id, kind))| {
+        let expected_events = expected_events.map(|(number, (key_name, version_id, kind))| {
             (number, key_name.clone(), *version_id, *kind)
         });
-        assert!(events.eq(pending_events), "{:?}", self.model.events);
+        assert!(actual_events.eq(expected_events), "{:?}", self.model.events);
     }
 
     /// Frees the data of all removed versions. Then checks the stripes' live bytes, the bucket's
@@ -1232,7 +1234,7 @@ impl ModelHarness {
         let needs_null_pointer_row = |(position, version): &(usize, &ModelVersion)| {
             version.attributes.id.is_null() && (*position > 0 || version.attributes.is_marker)
         };
-        let row_count = |versions: &Vec<ModelVersion>| {
+        let expected_row_count = |versions: &Vec<ModelVersion>| {
             versions.len()
                 + versions
                     .iter()
@@ -1245,7 +1247,7 @@ impl ModelHarness {
             self.model
                 .versions_by_key
                 .values()
-                .map(row_count)
+                .map(expected_row_count)
                 .sum::<usize>()
         );
     }
@@ -1273,7 +1275,7 @@ fn notification_for_every_third_command(
 }
 
 pub(super) fn list_all_versions(replica: &Replica) -> Vec<VersionListEntry> {
-    let request = VersionsRequest {
+    let request = ListVersionsRequest {
         bucket: BUCKET,
         prefix: String::new(),
         delimiter: None,
@@ -1336,11 +1338,14 @@ pub(super) fn put_version_command(
     }
 }
 
-pub(super) fn delete_version_command(key_name: &str, version: Option<VersionRef>) -> IndexCommand {
+pub(super) fn delete_version_command(
+    key_name: &str,
+    version_ref: Option<VersionRef>,
+) -> IndexCommand {
     IndexCommand::DeleteVersion {
         bucket: BUCKET,
         key: key(key_name),
-        version,
+        version: version_ref,
         conditions: DeleteConditions::default(),
         marker_params: NewVersion {
             versioning: Versioning::Enabled,
@@ -1369,15 +1374,15 @@ fn retention_expires_only_by_cluster_time() {
     ) else {
         panic!("the PUT did not return a version id")
     };
-    let delete = || delete_version_command("k", Some(VersionRef::Id(version_id)));
+    let delete_locked_version = || delete_version_command("k", Some(VersionRef::Id(version_id)));
     assert_eq!(
-        replica.run_command(id(1, 2), delete()),
+        replica.run_command(id(1, 2), delete_locked_version()),
         Err(IndexRejection::Locked),
         "the version must stay locked while cluster time is unset"
     );
     replica.apply_fence(Fence::Time(499));
     assert_eq!(
-        replica.run_command(id(1, 3), delete()),
+        replica.run_command(id(1, 3), delete_locked_version()),
         Err(IndexRejection::Locked)
     );
     // `DeleteObject` and `PutObject`, the commands for unversioned buckets, cannot destroy the
@@ -1400,7 +1405,7 @@ fn retention_expires_only_by_cluster_time() {
         "cluster time must be monotonic"
     );
     assert_eq!(
-        replica.run_command(id(1, 3), delete()),
+        replica.run_command(id(1, 3), delete_locked_version()),
         Err(IndexRejection::Locked),
         "a retry must get the recorded rejection"
     );
@@ -1409,11 +1414,11 @@ fn retention_expires_only_by_cluster_time() {
         is_delete_marker: false,
     };
     assert_eq!(
-        replica.run_command(id(1, 6), delete()),
+        replica.run_command(id(1, 6), delete_locked_version()),
         Ok(deletion_result.clone())
     );
     assert_eq!(
-        replica.run_command(id(1, 6), delete()),
+        replica.run_command(id(1, 6), delete_locked_version()),
         Ok(deletion_result),
         "a retry must get the recorded result"
     );
@@ -1537,7 +1542,7 @@ fn reserved_bucket_ids_read_as_empty_and_reject_commands() {
 #[test]
 fn live_bytes_are_correct_when_put_frees_other_objects_in_its_stripe() {
     let mut replica = Replica::new();
-    let (shared_stripe, full_extent) = stripe_with_extent(id(1, 900), 0, 100);
+    let (shared_stripe, whole_stripe_extent) = stripe_with_extent(id(1, 900), 0, 100);
     let put_into_shared_stripe = |sequence: u64, key_name| {
         let mut put = put_version_command(
             id(1, sequence),
@@ -1553,7 +1558,7 @@ fn live_bytes_are_correct_when_put_frees_other_objects_in_its_stripe() {
             manifest.body = Body::Extents(vec![Extent {
                 offset: sequence as u32,
                 bytes: 5,
-                ..full_extent
+                ..whole_stripe_extent
             }]);
         }
         put

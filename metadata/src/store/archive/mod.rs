@@ -44,7 +44,7 @@ use std::time::{Duration, Instant};
 /// Size at which a new segment is started.
 const SEGMENT_BYTES: u64 = 8 << 20;
 const LENGTH_FIELD_BYTES: usize = 4;
-const HEADER_BYTES: usize = LENGTH_FIELD_BYTES + CRC_BYTES;
+const RECORD_HEADER_BYTES: usize = LENGTH_FIELD_BYTES + CRC_BYTES;
 /// How long writes are suspended after a write error.
 const WRITE_ERROR_BACKOFF: Duration = Duration::from_secs(60);
 
@@ -158,34 +158,35 @@ impl ArchiveState {
     fn write_entries(&self, writer: &mut WriterState, entries: &[Entry]) -> io::Result<()> {
         let mut record_buffer = Vec::new();
         for entry in entries {
-            let index = entry.log_id.index;
+            let log_index = entry.log_id.index;
             let follows_gap = writer
                 .next_index
-                .is_some_and(|next_index| next_index != index);
+                .is_some_and(|next_index| next_index != log_index);
             let is_segment_full_or_missing = writer.open_segment.as_ref().is_none_or(|segment| {
                 segment.written_bytes + record_buffer.len() as u64 >= SEGMENT_BYTES
             });
             if follows_gap || is_segment_full_or_missing {
-                self.flush_records(writer, &mut record_buffer)?;
-                let file = self
-                    .segment_files
-                    .create_segment(self.group_id, index, follows_gap)?;
+                self.write_buffered_records(writer, &mut record_buffer)?;
+                let file =
+                    self.segment_files
+                        .create_segment(self.group_id, log_index, follows_gap)?;
                 writer.open_segment = Some(OpenSegment {
                     file,
-                    first_index: index,
+                    first_index: log_index,
                     written_bytes: 0,
                 });
                 if follows_gap || writer.next_index.is_none() {
-                    self.contiguous_start_index.store(index, Ordering::Release);
+                    self.contiguous_start_index
+                        .store(log_index, Ordering::Release);
                 }
             }
             push_record(&mut record_buffer, self.group_id, entry)?;
-            writer.next_index = Some(index + 1);
+            writer.next_index = Some(log_index + 1);
         }
-        self.flush_records(writer, &mut record_buffer)
+        self.write_buffered_records(writer, &mut record_buffer)
     }
 
-    fn flush_records(
+    fn write_buffered_records(
         &self,
         writer: &mut WriterState,
         record_buffer: &mut Vec<u8>,
@@ -220,10 +221,10 @@ fn push_record(record_buffer: &mut Vec<u8>, group_id: u16, entry: &Entry) -> io:
 
 /// Returns the group id and log index as bytes. They are included in a record's checksum, so that a
 /// record is rejected if it is read for the wrong group or index.
-fn checksum_prefix(group_id: u16, index: u64) -> [u8; 10] {
+fn checksum_prefix(group_id: u16, log_index: u64) -> [u8; 10] {
     let mut prefix = [0; 10];
     prefix[..2].copy_from_slice(&group_id.to_le_bytes());
-    prefix[2..].copy_from_slice(&index.to_le_bytes());
+    prefix[2..].copy_from_slice(&log_index.to_le_bytes());
     prefix
 }
 
@@ -245,9 +246,9 @@ mod tests {
     }
 
     fn open_segment_files(dir: &Path, bytes_max: u64) -> Arc<SegmentFiles> {
-        let segments = SegmentFiles::open(dir);
-        segments.set_limit(bytes_max);
-        Arc::new(segments)
+        let segment_files = SegmentFiles::open(dir);
+        segment_files.set_limit(bytes_max);
+        Arc::new(segment_files)
     }
 
     /// Reads `start_index..end_index` in batches and returns the indexes found.
@@ -365,8 +366,9 @@ mod tests {
     #[test]
     fn oldest_unpinned_segment_is_evicted_first() {
         let dir = tempfile::tempdir().unwrap();
-        let segments = open_segment_files(dir.path(), 3 * SEGMENT_BYTES);
-        let archives = [1, 2].map(|group_id| GroupArchive::new(group_id, Arc::clone(&segments)));
+        let segment_files = open_segment_files(dir.path(), 3 * SEGMENT_BYTES);
+        let archives =
+            [1, 2].map(|group_id| GroupArchive::new(group_id, Arc::clone(&segment_files)));
         archives[0].pin_from(Some(0));
         // Write five segments for each group.
         for index in 0..45 {
@@ -375,19 +377,19 @@ mod tests {
                 .for_each(|archive| archive.append(&[entry(index, 1_000_000)]));
         }
         assert!(
-            segments.bytes() <= 7 * SEGMENT_BYTES,
+            segment_files.bytes() <= 7 * SEGMENT_BYTES,
             "the archive uses {} bytes",
-            segments.bytes()
+            segment_files.bytes()
         );
         assert!(archives[0].has_entries_from(0) && !archives[1].has_entries_from(0));
         archives[0].pin_from(None);
-        segments.set_limit(2 * SEGMENT_BYTES);
+        segment_files.set_limit(2 * SEGMENT_BYTES);
         assert!(!archives[0].has_entries_from(0));
-        segments.set_limit(0);
-        assert_eq!((segments.bytes(), segments.count(1)), (0, 0));
+        segment_files.set_limit(0);
+        assert_eq!((segment_files.bytes(), segment_files.count(1)), (0, 0));
         archives[0].append(&[entry(45, 10)]);
         assert_eq!(
-            segments.count(1),
+            segment_files.count(1),
             0,
             "a limit of zero should disable the archive"
         );
@@ -396,14 +398,15 @@ mod tests {
     #[test]
     fn open_segments_are_evicted_when_no_space_is_left() {
         let dir = tempfile::tempdir().unwrap();
-        let segments = open_segment_files(dir.path(), 1 << 30);
-        let archives = [1, 2, 3].map(|group_id| GroupArchive::new(group_id, Arc::clone(&segments)));
+        let segment_files = open_segment_files(dir.path(), 1 << 30);
+        let archives =
+            [1, 2, 3].map(|group_id| GroupArchive::new(group_id, Arc::clone(&segment_files)));
         archives
             .iter()
             .for_each(|archive| archive.append(&[entry(7, 1_000_000)]));
         // Simulate a disk filling up.
-        segments.set_limit(400_000);
-        assert_eq!(segments.bytes(), 0);
+        segment_files.set_limit(400_000);
+        assert_eq!(segment_files.bytes(), 0);
         let open_file_bytes = archives[0]
             .0
             .writer
@@ -419,7 +422,7 @@ mod tests {
         archives[0].append(&[entry(8, 10)]);
         assert!(!archives[0].has_entries_from(8) && read_indexes(&archives[0], 7, 9).is_empty());
         assert_eq!(
-            segments.bytes(),
+            segment_files.bytes(),
             0,
             "writes should be suspended after the failure"
         );

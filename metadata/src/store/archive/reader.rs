@@ -2,7 +2,7 @@
 //! sequence of files (segments). Each entry is stored as one record, which consists of a length, a
 //! checksum and the encoded entry.
 
-use super::{GroupArchive, HEADER_BYTES, LENGTH_FIELD_BYTES, checksum_prefix};
+use super::{GroupArchive, LENGTH_FIELD_BYTES, RECORD_HEADER_BYTES, checksum_prefix};
 use crate::raft_types::Entry;
 use crate::store::checksum::checksum;
 use std::fs::File;
@@ -114,8 +114,8 @@ impl ArchiveReader {
             next_segment_first_index,
         };
         while segment.next_index < index {
-            let (length, _) = segment.read_header()?;
-            segment.file.seek_relative(length as i64)?;
+            let (encoded_len, _) = segment.read_header()?;
+            segment.file.seek_relative(encoded_len as i64)?;
             segment.next_index += 1;
         }
         Ok(segment)
@@ -124,24 +124,26 @@ impl ArchiveReader {
 
 impl OpenSegment {
     /// Reads the length and checksum of the next record.
-    fn read_header(&mut self) -> io::Result<(usize, [u8; HEADER_BYTES - LENGTH_FIELD_BYTES])> {
+    fn read_header(
+        &mut self,
+    ) -> io::Result<(usize, [u8; RECORD_HEADER_BYTES - LENGTH_FIELD_BYTES])> {
         let (mut length_bytes, mut crc) = (
             [0; LENGTH_FIELD_BYTES],
-            [0; HEADER_BYTES - LENGTH_FIELD_BYTES],
+            [0; RECORD_HEADER_BYTES - LENGTH_FIELD_BYTES],
         );
         self.file.read_exact(&mut length_bytes)?;
         self.file.read_exact(&mut crc)?;
-        let length = u32::from_le_bytes(length_bytes) as usize;
-        if length > ENTRY_BYTES_MAX {
+        let encoded_len = u32::from_le_bytes(length_bytes) as usize;
+        if encoded_len > ENTRY_BYTES_MAX {
             Err(ErrorKind::InvalidData.into())
         } else {
-            Ok((length, crc))
+            Ok((encoded_len, crc))
         }
     }
 
     fn read_record(&mut self, group_id: u16, index: u64) -> io::Result<(Entry, usize)> {
-        let (length, crc) = self.read_header()?;
-        let mut encoded_entry = vec![0; length];
+        let (encoded_len, crc) = self.read_header()?;
+        let mut encoded_entry = vec![0; encoded_len];
         self.file.read_exact(&mut encoded_entry)?;
         self.next_index += 1;
         if crc != checksum(&checksum_prefix(group_id, index), &encoded_entry) {
@@ -149,7 +151,7 @@ impl OpenSegment {
         }
         let entry: Entry = postcard::from_bytes(&encoded_entry).map_err(io::Error::other)?;
         if entry.log_id.index == index {
-            Ok((entry, length))
+            Ok((entry, encoded_len))
         } else {
             Err(ErrorKind::InvalidData.into())
         }

@@ -134,15 +134,15 @@ impl SegmentFiles {
         &self,
         group_id: u16,
         first_index: u64,
-        bytes: u64,
+        written_bytes: u64,
     ) -> io::Result<()> {
         let mut inventory = self.inventory.lock();
         let segment = inventory
             .segments
             .get_mut(&(group_id, first_index))
             .ok_or(ErrorKind::StorageFull)?;
-        segment.bytes += bytes;
-        inventory.total_bytes += bytes;
+        segment.bytes += written_bytes;
+        inventory.total_bytes += written_bytes;
         Ok(())
     }
 

@@ -105,7 +105,7 @@ fn child_appends_until_killed() {
 struct MountGuard<'a>(&'a Path);
 
 impl<'a> MountGuard<'a> {
-    fn new(image_path: &Path, mount_point: &'a Path) -> Option<Self> {
+    fn try_mount(image_path: &Path, mount_point: &'a Path) -> Option<Self> {
         std::fs::create_dir_all(mount_point).unwrap();
         try_run_program(
             "mount",
@@ -161,7 +161,7 @@ fn acknowledged_entries_survive_power_cut() {
     let mount_point = dir.path().join("mounted");
     let is_formatted = try_run_program("mkfs.ext4", &["-q", "-F", path_str(&image_path)]);
     let Some(mount_guard) = is_formatted
-        .then(|| MountGuard::new(&image_path, &mount_point))
+        .then(|| MountGuard::try_mount(&image_path, &mount_point))
         .flatten()
     else {
         let skip_reason = "the power-cut test needs root, mkfs.ext4 and loop devices; run it on a host that has them";
@@ -218,7 +218,7 @@ fn acknowledged_entries_survive_power_cut() {
     drop(mount_guard);
 
     let copy_mount_point = dir.path().join("after");
-    let _mount_guard = MountGuard::new(&image_copy_path, &copy_mount_point)
+    let _mount_guard = MountGuard::try_mount(&image_copy_path, &copy_mount_point)
         .expect("failed to mount the copy of the disk image");
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

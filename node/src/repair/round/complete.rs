@@ -85,7 +85,7 @@ impl RepairRound<'_> {
     /// Reports the moves of the assignment's slots as complete, except for `unfinished_slots`.
     /// Defers each slot whose completion would weaken a stripe. `unwritable_disks` holds the disks
     /// that are full or unhealthy.
-    pub(super) async fn complete_slots(
+    pub(super) async fn complete_slot_moves(
         &self,
         assignment: &RepairAssignment<'_>,
         unfinished_slots: &HashSet<(PlacementGroupId, ShardIndex)>,
@@ -96,8 +96,9 @@ impl RepairRound<'_> {
             .moving_slots()
             .iter()
             .filter(|(slot, _)| !unfinished_slots.contains(slot));
-        let mut remaining_slots: SlotDestinations =
-            finished_slots.map(|(slot, disk)| (*slot, *disk)).collect();
+        let mut remaining_slots: SlotDestinations = finished_slots
+            .map(|(slot, disk_id)| (*slot, *disk_id))
+            .collect();
         let deadline = Instant::now() + MISPLACED_WAIT_TIMEOUT.scaled();
         while !remaining_slots.is_empty() {
             let weakened_stripe_counts = self
@@ -150,21 +151,23 @@ impl RepairRound<'_> {
         let metadata = &self.worker.metadata;
         let map = metadata.refresh_map().await?;
         // Skip slots whose previous disks are lost: deferring such a slot would preserve no copy.
-        let has_guaranteed_holder =
+        let has_surviving_previous_disk =
             |(placement_group_id, index): &&(PlacementGroupId, ShardIndex)| {
                 map.placement_group(*placement_group_id)
                     .is_some_and(|placement_group| {
-                        map.guaranteed_holder(placement_group.slot(*index))
+                        map.disk_counted_for_redundancy(placement_group.slot(*index))
                             .is_some()
                     })
             };
         let deferrable_slots: BTreeSet<(PlacementGroupId, ShardIndex)> = slots
             .keys()
-            .filter(has_guaranteed_holder)
+            .filter(has_surviving_previous_disk)
             .copied()
             .collect();
-        let placement_group_ids: BTreeSet<PlacementGroupId> =
-            deferrable_slots.iter().map(|(group, _)| *group).collect();
+        let placement_group_ids: BTreeSet<PlacementGroupId> = deferrable_slots
+            .iter()
+            .map(|(placement_group_id, _)| *placement_group_id)
+            .collect();
         let override_selectors_for_group = |placement_group_id| {
             ShardIndex::all()
                 .map(move |index| StripeSelector::OverridesOfSlot(placement_group_id, index))
@@ -203,18 +206,18 @@ impl RepairRound<'_> {
     ) -> Result<(), RoundError> {
         let mut slots_by_disk: BTreeMap<DiskId, Vec<(PlacementGroupId, ShardIndex)>> =
             BTreeMap::new();
-        for (slot, disk) in slots {
-            slots_by_disk.entry(*disk).or_default().push(*slot);
+        for (slot, disk_id) in slots {
+            slots_by_disk.entry(*disk_id).or_default().push(*slot);
         }
-        for (disk, disk_slots) in slots_by_disk {
+        for (disk_id, disk_slots) in slots_by_disk {
             for slot_batch in disk_slots.chunks(SLOTS_PER_COMMAND_MAX) {
                 let command = ClusterCommand::SlotsRepaired {
-                    disk,
+                    disk: disk_id,
                     epoch: map_epoch,
                     slots: slot_batch.to_vec(),
                 };
                 if let Err(error) = self.worker.metadata.cluster_command(command).await? {
-                    tracing::warn!(target = %disk, %error, "the metadata service rejected the command to mark a disk's placement \
+                    tracing::warn!(target = %disk_id, %error, "the metadata service rejected the command to mark a disk's placement \
                          group slots as repaired");
                 }
             }

@@ -55,7 +55,7 @@ enum ScrubError {
     Disk(#[from] ShardError),
 }
 
-pub(super) struct Scrubber {
+pub(super) struct DiskScrubber {
     store: Arc<DiskStore<Buffer>>,
     metadata: Metadata,
     counters: Arc<ScrubCounters>,
@@ -77,7 +77,7 @@ pub(super) struct Scrubber {
     used_bytes: u64,
 }
 
-impl Scrubber {
+impl DiskScrubber {
     pub(super) fn new(
         store: Arc<DiskStore<Buffer>>,
         metadata: Metadata,
@@ -104,13 +104,13 @@ impl Scrubber {
 
     /// Runs cycles until the disk is poisoned (taken out of service after a fatal error).
     pub(super) async fn run(mut self) {
-        let saved_state = self
+        let saved_state_bytes = self
             .store
             .run_blocking(|store| store.load_value(STATE_KEY))
             .await
             .ok()
             .flatten();
-        self.state = saved_state
+        self.state = saved_state_bytes
             .and_then(|bytes| ScrubState::from_bytes(&bytes))
             .unwrap_or_default();
         self.checkpoint_state = self.state;
@@ -189,7 +189,7 @@ impl Scrubber {
             }
         }
         match page.next_cursor {
-            Some(next) => self.state.phase = ScrubPhase::VerifyCopies(Some(next)),
+            Some(next_cursor) => self.state.phase = ScrubPhase::VerifyCopies(Some(next_cursor)),
             None => self.finish_cycle(),
         }
         Ok(())
@@ -235,7 +235,7 @@ impl Scrubber {
         if self
             .config
             .cycle
-            .is_some_and(|cycle| elapsed_s > cycle.as_secs())
+            .is_some_and(|cycle_period| elapsed_s > cycle_period.as_secs())
         {
             tracing::warn!(
                 %target_id,
@@ -275,9 +275,9 @@ impl Scrubber {
         else {
             return max_bytes_per_second;
         };
-        let budget_s =
+        let time_budget_s =
             (cycle_period.as_secs() * CYCLE_TIME_FRACTION.0 / CYCLE_TIME_FRACTION.1).max(1);
-        let required_bytes_per_second = (self.used_bytes / budget_s).max(BYTES_PER_SECOND_MIN);
+        let required_bytes_per_second = (self.used_bytes / time_budget_s).max(BYTES_PER_SECOND_MIN);
         if max_bytes_per_second == 0 {
             required_bytes_per_second
         } else {
@@ -304,11 +304,11 @@ impl Scrubber {
             self.checkpoint_state = self.state;
         }
         self.checkpoint_state.uptime_s = self.state.uptime_s;
-        let bytes = self.checkpoint_state.to_bytes();
+        let checkpoint_bytes = self.checkpoint_state.to_bytes();
         // Ignore errors: without the checkpoint, a restart only repeats some work.
         let _ = self
             .store
-            .run_blocking(move |store| store.save_value(STATE_KEY, &bytes))
+            .run_blocking(move |store| store.save_value(STATE_KEY, &checkpoint_bytes))
             .await;
     }
 }

@@ -8,7 +8,7 @@
 //! A shard that is being written is never reported, because a row references a shard only after the
 //! shard is durable. Shards that are still being moved to this disk are left to repair.
 
-use super::{ScrubError, Scrubber};
+use super::{DiskScrubber, ScrubError};
 use crate::scrub::progress::ShardProblem;
 use crate::store::ShardKey;
 use crate::stripe_table::{ScanFallback, StripeRowScan, fetch_stripe_row};
@@ -25,7 +25,7 @@ pub(super) struct TableScan {
     unconfirmed_missing_keys: Vec<ShardKey>,
 }
 
-impl Scrubber {
+impl DiskScrubber {
     /// Compares the next page of stripe rows with the shard index, or retries the previous page
     /// after an error. Returns whether the scan is finished.
     pub(super) async fn advance_table_scan(&mut self) -> Result<bool, ScrubError> {
@@ -41,7 +41,7 @@ impl Scrubber {
                 }
             }
         };
-        let result = self.compare_page(&mut scan).await;
+        let result = self.compare_next_page(&mut scan).await;
         self.table_scan = Some(scan);
         let is_finished = result?;
         if is_finished {
@@ -54,7 +54,7 @@ impl Scrubber {
         Ok(is_finished)
     }
 
-    async fn compare_page(&self, scan: &mut TableScan) -> Result<bool, ScrubError> {
+    async fn compare_next_page(&self, scan: &mut TableScan) -> Result<bool, ScrubError> {
         if scan.unconfirmed_missing_keys.is_empty() {
             let Some(page) = scan.row_scan.next_page().await? else {
                 return Ok(true);
@@ -92,12 +92,12 @@ impl Scrubber {
             );
         }
         let map = self.metadata.refresh_map().await?;
-        let is_expected = |(key, row): &(ShardKey, StripeRow)| {
+        let is_still_expected = |(key, row): &(ShardKey, StripeRow)| {
             expected_shard_keys(&map, row, self.store.id()).contains(key)
         };
         let expected_keys = keys_with_rows
             .into_iter()
-            .filter(is_expected)
+            .filter(is_still_expected)
             .map(|(key, _)| key)
             .collect();
         for key in self
@@ -115,10 +115,14 @@ impl Scrubber {
 /// Returns the selectors (row filters) that match the stripe rows that may have shards on the disk.
 fn stripe_selectors(map: &ClusterMap, disk_id: DiskId) -> Vec<StripeSelector> {
     let placement_groups = (0..).map(PlacementGroupId).zip(&map.groups);
-    let groups_on_disk =
-        placement_groups.filter(|(_, group)| group.slots.iter().any(|slot| slot.disk == disk_id));
+    let groups_on_disk = placement_groups.filter(|(_, placement_group)| {
+        placement_group
+            .slots
+            .iter()
+            .any(|slot| slot.disk == disk_id)
+    });
     groups_on_disk
-        .map(|(group_id, _)| StripeSelector::Group(group_id))
+        .map(|(placement_group_id, _)| StripeSelector::PlacementGroup(placement_group_id))
         .chain([StripeSelector::OverridesToDisk(disk_id)])
         .collect()
 }
@@ -129,7 +133,7 @@ fn expected_shard_keys(map: &ClusterMap, row: &StripeRow, disk_id: DiskId) -> Ve
         Some(override_disk) => override_disk == disk_id,
         None => map
             .placement_group(row.group)
-            .map(|group| group.slot(*index))
+            .map(|placement_group| placement_group.slot(*index))
             .is_some_and(|slot| slot.disk == disk_id && slot.sources.is_empty()),
     };
     let to_shard_key = |index: ShardIndex| ShardKey {
@@ -197,7 +201,7 @@ mod tests {
             "shard 4 should not be expected while its slot is still moving"
         );
         assert_eq!(shards_on(&map, 14), []);
-        let group_selector = StripeSelector::Group(PlacementGroupId(0));
+        let group_selector = StripeSelector::PlacementGroup(PlacementGroupId(0));
         assert_eq!(
             stripe_selectors(&map, DiskId(4)),
             [group_selector, StripeSelector::OverridesToDisk(DiskId(4))]

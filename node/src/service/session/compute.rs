@@ -45,8 +45,8 @@ impl PeerSession {
         } else {
             self.pool.try_lease(fetch_buffer_bytes(shard_bytes))
         };
-        let (Some(reconstructor), Some(output_buffer)) =
-            (self.node_state.reconstructor(), output_buffer)
+        let (Some(reconstruction_helper), Some(output_buffer)) =
+            (self.node_state.reconstruction_helper(), output_buffer)
         else {
             return self
                 .send_message(&error_response(ShardError::Overloaded))
@@ -56,7 +56,7 @@ impl PeerSession {
         self.fetches_in_flight.fetch_add(1, Ordering::Relaxed);
         // The task always terminates, since each of its shard fetches has a timeout.
         tokio::spawn(async move {
-            let result = reconstructor
+            let result = reconstruction_helper
                 .reconstruct_shard(stripe_row, shard_index, output_buffer)
                 .await;
             pending_response.send(StorageResponse::Reconstructed {
@@ -76,7 +76,10 @@ impl PeerSession {
     ) -> Result<(), SessionError> {
         self.fetches_in_flight.fetch_sub(1, Ordering::Relaxed);
         match result {
-            Ok(blocks) => self.send_shard(request_id, peer_memory, blocks).await,
+            Ok(fetched_blocks) => {
+                self.send_shard(request_id, peer_memory, fetched_blocks)
+                    .await
+            }
             Err(error) => {
                 self.send_message(&FromNode::Fetched {
                     request_id,

@@ -39,10 +39,10 @@ fn complete_range(
     let Some(batch) = pending_batch.as_mut() else {
         return;
     };
-    let result = result.and_then(|fetched| {
-        let data = fetched
+    let result = result.and_then(|fetched_blocks| {
+        let data = fetched_blocks
             .buffer
-            .get(fetched.buffer_range)
+            .get(fetched_blocks.buffer_range)
             .ok_or(ShardError::DiskIo)?;
         let buffer_slice = batch
             .batch_buffer
@@ -50,7 +50,7 @@ fn complete_range(
         buffer_slice
             .ok_or(ShardError::DiskIo)?
             .copy_from_slice(data);
-        Ok(fetched.checksums)
+        Ok(fetched_blocks.checksums)
     });
     if let Some(entry) = batch.results.get_mut(range_index) {
         *entry = result;
@@ -60,7 +60,7 @@ fn complete_range(
         batch.pending_response.send(StorageResponse::FetchedMany {
             request_id: batch.request_id,
             peer_memory: batch.peer_memory,
-            read_buffer: batch.batch_buffer,
+            batch_buffer: batch.batch_buffer,
             results: batch.results,
         });
     }
@@ -97,7 +97,7 @@ impl PeerSession {
                 .await;
         };
         self.fetches_in_flight.fetch_add(1, Ordering::Relaxed);
-        let batch = Arc::new(Mutex::new(Some(PendingFetchMany {
+        let pending_batch = Arc::new(Mutex::new(Some(PendingFetchMany {
             request_id,
             peer_memory,
             batch_buffer,
@@ -119,7 +119,7 @@ impl PeerSession {
             let (store, read_buffer) = match store_and_buffer {
                 Ok(store_and_buffer) => store_and_buffer,
                 Err(error) => {
-                    complete_range(&batch, index_and_offset, Err(error));
+                    complete_range(&pending_batch, index_and_offset, Err(error));
                     continue;
                 }
             };
@@ -128,9 +128,13 @@ impl PeerSession {
                 offset: range.offset,
                 bytes: range.bytes,
             };
-            let batch = batch.clone();
+            let pending_batch = pending_batch.clone();
             let on_done: FetchCallback<Buffer> = Box::new(move |result| {
-                complete_range(&batch, index_and_offset, result.map_err(|(_, error)| error));
+                complete_range(
+                    &pending_batch,
+                    index_and_offset,
+                    result.map_err(|(_, error)| error),
+                );
             });
             let (_, fetches) = fetches_by_disk
                 .entry(range.shard.disk)

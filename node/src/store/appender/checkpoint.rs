@@ -62,11 +62,11 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         if state.pending_checkpoint.is_some() {
             return false;
         }
-        let position = state.log_end_position();
+        let log_end_position = state.log_end_position();
         state.pending_checkpoint = self
             .shared
             .index
-            .freeze_recent_rows(position, || state.take_checkpoint_meta());
+            .freeze_recent_rows(log_end_position, || state.take_checkpoint_meta());
         self.shared.space.maintenance_wakeup.notify_one();
         state.pending_checkpoint.is_some()
     }
@@ -136,11 +136,11 @@ mod tests {
     fn no_checkpoint_is_taken_after_failed_write() {
         let dir = tempfile::tempdir().unwrap();
         let disk = FaultyDisk::new(&dir.path().join("index"));
-        let (cluster, disk_id, node) = (ClusterId([9; 16]), DiskId(7), NodeId(3));
+        let (cluster_id, disk_id, node_id) = (ClusterId([9; 16]), DiskId(7), NodeId(3));
         let superblock = Superblock {
-            cluster,
+            cluster_id,
             disk_id,
-            node,
+            node_id,
             disk_generation: 5,
             segment_bytes: 1 << 20,
         };

@@ -92,7 +92,7 @@ pub(super) struct Appender<D: Disk, M> {
     job_queue: Arc<JobQueue<AppendJob<M>>>,
     pub(super) next_sequence: u64,
     /// Offsets of the torn (partly written) records that recovery found in the log's last segment.
-    torn_offsets: Vec<u32>,
+    torn_record_offsets: Vec<u32>,
 }
 
 impl<D: Disk, M: RecordMemory> Appender<D, M> {
@@ -108,7 +108,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             engine,
             job_queue,
             next_sequence,
-            torn_offsets: torn_record_offsets,
+            torn_record_offsets,
         })
     }
 
@@ -414,7 +414,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
     /// torn record would supersede an earlier, intact copy of the same shard. The tombstone would
     /// then delete the shard.
     fn erase_torn_records(&mut self) -> std::io::Result<()> {
-        let torn_record_offsets = std::mem::take(&mut self.torn_offsets);
+        let torn_record_offsets = std::mem::take(&mut self.torn_record_offsets);
         let file = self
             .shared
             .space
@@ -456,11 +456,11 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         deleted_rows: &[(ShardKey, IndexRow)],
         purpose: AllocationPurpose,
     ) -> Result<Durable, ShardError> {
-        let mut records: Vec<AlignedBuffer> = tombstones
+        let mut tombstone_records: Vec<AlignedBuffer> = tombstones
             .chunks(TOMBSTONES_PER_RECORD_MAX)
             .map(encode_tombstones)
             .collect();
-        let total_bytes = (records.len() * BLOCK_BYTES) as u32;
+        let total_bytes = (tombstone_records.len() * BLOCK_BYTES) as u32;
         let (batch, allocation) =
             self.allocate_log_space(UnwrittenBatch::new(), total_bytes, purpose);
         let (segment_number, _, first_stamp) = allocation?;
@@ -468,7 +468,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         let offsets = (first_stamp.offset..).step_by(BLOCK_BYTES);
         for ((sequence_number, offset), record) in (first_stamp.sequence_number..)
             .zip(offsets)
-            .zip(&mut records)
+            .zip(&mut tombstone_records)
         {
             let record_bytes = BLOCK_BYTES as u32;
             if !(RecordStamp {
@@ -482,8 +482,8 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
                 return Err(ShardError::DiskOutOfService);
             }
         }
-        self.next_sequence = first_stamp.sequence_number + records.len() as u64;
-        let record_buffers: Vec<&[u8]> = records.iter().map(|record| &**record).collect();
+        self.next_sequence = first_stamp.sequence_number + tombstone_records.len() as u64;
+        let record_buffers: Vec<&[u8]> = tombstone_records.iter().map(|record| &**record).collect();
         let durability_proof = write_durably(
             &mut self.engine,
             &self.shared,

@@ -59,14 +59,14 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         // Wait until the appender has erased the torn records. It handles this empty job only after
         // that.
         submit_backfill_batch(&self.append_queue, None)?;
-        let (unindexed_segments, rebuild_generation) = {
+        let (gap_and_headers, rebuild_generation) = {
             let state = self.shared.space.lock();
             (
                 state.unindexed_segments(),
                 self.shared.index.rebuild_generation(),
             )
         };
-        let Some((gap, segment_headers)) = unindexed_segments else {
+        let Some((gap, segment_headers)) = gap_and_headers else {
             return Ok(());
         };
         self.shared.rebuild_progress.start(segment_headers.len());
@@ -191,9 +191,9 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
                 segment_number: header.number,
                 records,
             };
-            let tombstones = submit_backfill_batch(append_queue, Some(batch))?;
+            let new_tombstones = submit_backfill_batch(append_queue, Some(batch))?;
             pending_tombstones.extend(
-                tombstones
+                new_tombstones
                     .into_iter()
                     .take(PENDING_TOMBSTONES_MAX.saturating_sub(pending_tombstones.len())),
             );

@@ -141,7 +141,7 @@ mod tests {
             index.apply_row_changes([(make_key(counter), row)]);
             let has_started = AtomicBool::new(false);
             std::thread::scope(|scope| {
-                let page_reader = scope.spawn(|| {
+                let page_reader_thread = scope.spawn(|| {
                     has_started.store(true, Ordering::Release);
                     index.list_copies(None, 1 << 20).unwrap()
                 });
@@ -151,7 +151,7 @@ mod tests {
                 std::thread::sleep(std::time::Duration::from_millis(1));
                 write_checkpoint();
                 assert!(
-                    page_reader
+                    page_reader_thread
                         .join()
                         .unwrap()
                         .copies

@@ -158,8 +158,8 @@ impl IndexFiles {
         }
         self.with_database(|db| {
             let mut rows = Vec::new();
-            for row in db.rows_keyspace.range(start_key..) {
-                let (key, value) = row.into_inner()?;
+            for entry in db.rows_keyspace.range(start_key..) {
+                let (key, value) = entry.into_inner()?;
                 // Skip the checkpoint marker, the only entry whose key is not a `ShardKey`.
                 if let Some(key) = ShardKey::from_bytes(&key) {
                     rows.push((key, value.to_vec()));
@@ -178,7 +178,7 @@ impl IndexFiles {
             [&db.rows_keyspace, &db.meta_keyspace]
                 .into_iter()
                 .flat_map(Keyspace::iter)
-                .try_for_each(|row| row.into_inner().map(drop))
+                .try_for_each(|entry| entry.into_inner().map(drop))
         })
     }
 
@@ -202,15 +202,15 @@ impl IndexFiles {
                     summary.to_bytes(),
                 );
             }
-            let (position, headers_below_order, gap) = (
+            let (position, checkpointed_generation_limit, gap) = (
                 frozen_rows.position,
-                frozen_rows.meta.headers_below_order,
+                frozen_rows.meta.checkpointed_generation_limit,
                 frozen_rows.meta.gap,
             );
             let checkpoint_marker = CheckpointMarker {
                 disk_generation,
                 position,
-                headers_below_order,
+                checkpointed_generation_limit,
                 gap,
             }
             .to_bytes();
@@ -240,7 +240,7 @@ impl IndexFiles {
                 let (key, value) = entry.into_inner()?;
                 let number_bytes = key
                     .strip_prefix(SEGMENT_KEY_PREFIX.as_bytes())
-                    .and_then(|number| number.try_into().ok());
+                    .and_then(|number_bytes| number_bytes.try_into().ok());
                 let summary = number_bytes
                     .map(u32::from_be_bytes)
                     .and_then(|segment_number| SegmentSummary::from_bytes(segment_number, &value));

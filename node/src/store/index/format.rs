@@ -89,7 +89,7 @@ pub(in crate::store) struct CheckpointMarker {
     /// The segment summaries include the header of every generation whose order is below this
     /// limit. `None` if the summaries include no headers, which is the case as long as the cluster
     /// can still be rolled back to an older release.
-    pub(in crate::store) headers_below_order: Option<u64>,
+    pub(in crate::store) checkpointed_generation_limit: Option<u64>,
     /// The unindexed part of the log before `position`.
     pub(in crate::store) gap: Option<UnindexedRange>,
 }
@@ -109,7 +109,7 @@ pub(in crate::store) struct CheckpointMeta {
     /// Summaries of the segments that changed since the previous checkpoint.
     pub(in crate::store) segment_summaries: Vec<SegmentSummary>,
     /// See the field of the same name in [`CheckpointMarker`].
-    pub(in crate::store) headers_below_order: Option<u64>,
+    pub(in crate::store) checkpointed_generation_limit: Option<u64>,
     /// The unindexed part of the log before the checkpoint's position.
     pub(in crate::store) gap: Option<UnindexedRange>,
 }
@@ -155,10 +155,10 @@ impl CheckpointMarker {
         let Self {
             disk_generation,
             position,
-            headers_below_order,
+            checkpointed_generation_limit,
             gap,
         } = self;
-        let mut out = vec![match (gap, headers_below_order) {
+        let mut out = vec![match (gap, checkpointed_generation_limit) {
             (Some(_), _) => VERSION_WITH_GAP,
             (None, Some(_)) => VERSION_WITH_HEADERS,
             (None, None) => FORMAT_VERSION,
@@ -170,7 +170,7 @@ impl CheckpointMarker {
         out.push(1);
         match gap {
             None => out.extend(
-                headers_below_order
+                checkpointed_generation_limit
                     .iter()
                     .flat_map(|order| order.to_le_bytes()),
             ),
@@ -180,7 +180,11 @@ impl CheckpointMarker {
                 end_offset,
             }) => {
                 // 0 encodes `None`, since no generation has order 0.
-                for order in [headers_below_order.unwrap_or(0), first_order, last_order] {
+                for order in [
+                    checkpointed_generation_limit.unwrap_or(0),
+                    first_order,
+                    last_order,
+                ] {
                     out.extend_from_slice(&order.to_le_bytes());
                 }
                 out.extend_from_slice(&end_offset.to_le_bytes());
@@ -200,7 +204,7 @@ impl CheckpointMarker {
             offset,
             next_sequence: u64::from_le_bytes(reader.read_array()?),
         };
-        let (headers_below_order, gap) = match *version {
+        let (checkpointed_generation_limit, gap) = match *version {
             FORMAT_VERSION => (None, None),
             VERSION_WITH_HEADERS => {
                 reader.read_array::<1>()?;
@@ -208,14 +212,14 @@ impl CheckpointMarker {
             }
             VERSION_WITH_GAP => {
                 reader.read_array::<1>()?;
-                let headers_below_order =
+                let checkpointed_generation_limit =
                     Some(u64::from_le_bytes(reader.read_array()?)).filter(|order| *order > 0);
                 let (first_order, last_order) = (
                     u64::from_le_bytes(reader.read_array()?),
                     u64::from_le_bytes(reader.read_array()?),
                 );
                 (
-                    headers_below_order,
+                    checkpointed_generation_limit,
                     Some(UnindexedRange {
                         first_order,
                         last_order,
@@ -228,7 +232,7 @@ impl CheckpointMarker {
         Some(Self {
             disk_generation,
             position,
-            headers_below_order,
+            checkpointed_generation_limit,
             gap,
         })
     }
@@ -296,7 +300,7 @@ mod tests {
             last_order: 8,
             end_offset: 12_288,
         };
-        for (headers_below_order, gap) in [
+        for (checkpointed_generation_limit, gap) in [
             (None, None),
             (Some(10), None),
             (None, Some(gap)),
@@ -305,7 +309,7 @@ mod tests {
             let marker = CheckpointMarker {
                 disk_generation: 5,
                 position,
-                headers_below_order,
+                checkpointed_generation_limit,
                 gap,
             };
             let bytes = marker.to_bytes();
@@ -319,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn gap_ends_with_its_last_segment() {
+    fn gap_closes_after_last_generation() {
         let gap = UnindexedRange {
             first_order: 3,
             last_order: 5,

@@ -146,9 +146,11 @@ impl Index {
 
     fn open_unchecked(dir: &Path, disk_generation: u64) -> Result<Self, fjall::Error> {
         let files = IndexFiles::open(dir)?;
-        let marker = files.load_checkpoint_marker()?;
-        let checkpointed_position = marker.map(|marker| marker.position);
-        let is_incomplete = marker.is_some_and(|marker| marker.gap.is_some());
+        let checkpoint_marker = files.load_checkpoint_marker()?;
+        let checkpointed_position =
+            checkpoint_marker.map(|checkpoint_marker| checkpoint_marker.position);
+        let is_incomplete =
+            checkpoint_marker.is_some_and(|checkpoint_marker| checkpoint_marker.gap.is_some());
         let in_memory = RwLock::new(InMemoryState {
             checkpointed_position,
             ..InMemoryState::default()
@@ -322,21 +324,21 @@ impl Index {
     /// Visits the rows that are not checkpointed yet, frozen ones first.
     pub(super) fn for_each_in_memory_row(
         &self,
-        visit: &mut dyn FnMut(&ShardKey, &Option<IndexRow>),
+        visit_row: &mut dyn FnMut(&ShardKey, &Option<IndexRow>),
     ) {
         let in_memory = self.in_memory.read();
         let frozen_rows = in_memory.frozen_rows.iter().flat_map(|rows| rows.iter());
         frozen_rows
             .chain(&in_memory.recent_rows)
-            .for_each(|(key, row)| visit(key, row));
+            .for_each(|(key, row)| visit_row(key, row));
     }
 
     /// Inserts or replaces the given rows in memory. A `None` removes the shard's row.
     pub(super) fn apply_row_changes(
         &self,
-        rows: impl IntoIterator<Item = (ShardKey, Option<IndexRow>)>,
+        row_changes: impl IntoIterator<Item = (ShardKey, Option<IndexRow>)>,
     ) {
-        self.in_memory.write().recent_rows.extend(rows);
+        self.in_memory.write().recent_rows.extend(row_changes);
     }
 
     /// Returns the number of new in-memory rows, excluding frozen ones.
@@ -397,7 +399,7 @@ impl Index {
     }
 
     /// Returns the disk space used by the rows.
-    pub(super) fn disk_bytes(&self) -> u64 {
+    pub(super) fn rows_disk_bytes(&self) -> u64 {
         self.files().map_or(0, |files| files.rows_disk_bytes())
     }
 

@@ -95,11 +95,11 @@ mod tests {
             index: ShardIndex::new(0).unwrap(),
             digest: Digest([0; _]),
         };
-        let try_push_fetch = |bytes: u32, is_background: bool| {
+        let try_push_fetch = |fetch_bytes: u32, is_background: bool| {
             let range = FetchRange {
                 key,
                 offset: 0,
-                bytes,
+                bytes: fetch_bytes,
             };
             let job = ReadJob::Fetch {
                 request: range,

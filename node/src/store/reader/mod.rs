@@ -57,10 +57,10 @@ const PENDING_VERIFICATIONS_MAX: usize = 4096;
 /// Number of failed reads after which a shard copy counts as unreadable.
 const READ_ATTEMPTS_MAX: usize = 3;
 
-/// Returns the buffer size needed for a fetch of length `bytes`. The buffer holds the record's
+/// Returns the buffer size needed for a fetch of length `fetch_bytes`. The buffer holds the record's
 /// header block, followed by the requested range widened to multiples of `BLOCK_BYTES`.
-pub const fn fetch_buffer_bytes(bytes: usize) -> usize {
-    bytes.next_multiple_of(BLOCK_BYTES) + 2 * BLOCK_BYTES
+pub const fn fetch_buffer_bytes(fetch_bytes: usize) -> usize {
+    fetch_bytes.next_multiple_of(BLOCK_BYTES) + 2 * BLOCK_BYTES
 }
 
 /// The CRC blocks that a fetch returns. They have been verified unless the fetch set
@@ -126,7 +126,7 @@ struct PendingFetch<F, M> {
     skip_verification: bool,
     buffer: M,
     callback: FetchCallback<M>,
-    row: IndexRow,
+    index_row: IndexRow,
     file: Arc<F>,
     segment_generation_id: u64,
     /// Position of the requested payload bytes in `buffer`.
@@ -198,9 +198,9 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
 
     /// Locates the copy and plans the reads.
     fn plan_fetch(&self, request: FetchRange, buffer: &M) -> Result<ReadPlan<D::File>, ShardError> {
-        let row = self.shared.locate(&request.key)?;
-        let (file, segment_generation_id) = self.open_segment(row.segment_number)?;
-        let plan = ReadPlan::new(request, row, file, segment_generation_id)
+        let index_row = self.shared.locate(&request.key)?;
+        let (file, segment_generation_id) = self.open_segment(index_row.segment_number)?;
+        let plan = ReadPlan::new(request, index_row, file, segment_generation_id)
             .ok_or(ShardError::Malformed)?;
         if plan.required_buffer_bytes() > buffer.len() {
             return Err(ShardError::Malformed);
@@ -221,7 +221,7 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
     fn read_batch(&mut self, fetches: &mut [PendingFetch<D::File, M>]) {
         let mut reads = Vec::with_capacity(2 * fetches.len());
         for fetch in fetches.iter_mut() {
-            let offset = u64::from(fetch.row.offset);
+            let offset = u64::from(fetch.index_row.offset);
             let (first_read_buffer, rest) = fetch
                 .buffer
                 .split_at_mut_checked(fetch.first_read_bytes)
@@ -270,12 +270,12 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
             })),
             // The index still points to the record that was read, so the error was not caused by a
             // concurrent move or delete. Only then may the copy be marked as damaged.
-            Err(error) if self.shared.locate(&fetch.request.key) == Ok(fetch.row) => {
+            Err(error) if self.shared.locate(&fetch.request.key) == Ok(fetch.index_row) => {
                 if matches!(error, ShardError::Damaged | ShardError::DiskIo) {
                     tracing::warn!(
                         target_id = %self.disk_id,
                         key = ?fetch.request.key,
-                        row = ?fetch.row,
+                        row = ?fetch.index_row,
                         %error,
                         "found a bad shard (damaged or unreadable); marking it for repair"
                     );
@@ -316,18 +316,24 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
         let PendingFetch {
             buffer,
             request,
-            row,
+            index_row,
             segment_generation_id,
             buffer_range,
             ..
         } = fetch;
         map_read_error(&fetch.read_result)?;
-        let checksums = check_header(buffer, request, row, *segment_generation_id, self.disk_id)?;
+        let checksums = check_header(
+            buffer,
+            request,
+            index_row,
+            *segment_generation_id,
+            self.disk_id,
+        )?;
         if !fetch.skip_verification || self.shared.index.is_marked_damaged(&request.key) {
             check_blocks(buffer, request, buffer_range, &checksums)?;
         } else if !self
             .shared
-            .is_current_generation(row.segment_number, *segment_generation_id)
+            .is_current_generation(index_row.segment_number, *segment_generation_id)
         {
             // The segment file was recycled during the read, so the data after the header may
             // belong to other records.
@@ -379,8 +385,10 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
                 if self.shared.locate(key) == lookup_result =>
             {
                 self.shared.index.mark_damaged(*key);
-                if let (Ok(row), ShardError::DiskIo) = (lookup_result, error)
-                    && self.read_failures.record_failure(&row, Instant::now())
+                if let (Ok(index_row), ShardError::DiskIo) = (lookup_result, error)
+                    && self
+                        .read_failures
+                        .record_failure(&index_row, Instant::now())
                 {
                     self.shared
                         .health
@@ -398,27 +406,32 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
         lookup_result: Result<IndexRow, ShardError>,
         verify_buffer: &mut AlignedBuffer,
     ) -> Result<(), ShardError> {
-        let row = lookup_result?;
-        let (file, segment_generation_id) = self.open_segment(row.segment_number)?;
+        let index_row = lookup_result?;
+        let (file, segment_generation_id) = self.open_segment(index_row.segment_number)?;
         let request = FetchRange {
             key: *key,
             offset: 0,
-            bytes: row.payload_bytes,
+            bytes: index_row.payload_bytes,
         };
-        let plan =
-            ReadPlan::new(request, row, file, segment_generation_id).ok_or(ShardError::Damaged)?;
+        let plan = ReadPlan::new(request, index_row, file, segment_generation_id)
+            .ok_or(ShardError::Damaged)?;
         let record_buffer = verify_buffer
             .get_mut(..plan.first_read_bytes)
             .ok_or(ShardError::Damaged)?;
         let (io_timers, engine) = (&self.shared.health.timers, &mut self.engine);
         let result = io_timers.reads.measure(|| {
-            crate::disk::read_one_range(engine, &plan.file, u64::from(row.offset), record_buffer)
+            crate::disk::read_one_range(
+                engine,
+                &plan.file,
+                u64::from(index_row.offset),
+                record_buffer,
+            )
         });
         map_read_error(&io_timers.count_if_error(result))?;
         let checksums = check_header(
             verify_buffer,
             &plan.request,
-            &plan.row,
+            &plan.index_row,
             plan.segment_generation_id,
             self.disk_id,
         )?;
@@ -430,7 +443,7 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
 /// fields.
 struct ReadPlan<F> {
     request: FetchRange,
-    row: IndexRow,
+    index_row: IndexRow,
     file: Arc<F>,
     segment_generation_id: u64,
     buffer_range: Range<usize>,
@@ -443,35 +456,35 @@ impl<F> ReadPlan<F> {
     /// `CRC_BLOCK_BYTES`.
     fn new(
         request: FetchRange,
-        row: IndexRow,
+        index_row: IndexRow,
         file: Arc<F>,
         segment_generation_id: u64,
     ) -> Option<Self> {
-        let (offset, bytes, payload_bytes) = (
+        let (offset_in_payload, fetch_bytes, payload_bytes) = (
             request.offset as usize,
             request.bytes as usize,
-            row.payload_bytes as usize,
+            index_row.payload_bytes as usize,
         );
-        let range_end = offset.checked_add(bytes)?;
-        let is_crc_block_aligned = offset.is_multiple_of(CRC_BLOCK_BYTES)
+        let range_end = offset_in_payload.checked_add(fetch_bytes)?;
+        let is_crc_block_aligned = offset_in_payload.is_multiple_of(CRC_BLOCK_BYTES)
             && (range_end.is_multiple_of(CRC_BLOCK_BYTES) || range_end == payload_bytes);
-        if bytes == 0 || range_end > payload_bytes || !is_crc_block_aligned {
+        if fetch_bytes == 0 || range_end > payload_bytes || !is_crc_block_aligned {
             return None;
         }
-        let offset_in_record = payload_offset_bytes(payload_bytes) + offset;
-        let aligned_end = (offset_in_record + bytes)
+        let offset_in_record = payload_offset_bytes(payload_bytes) + offset_in_payload;
+        let aligned_end = (offset_in_record + fetch_bytes)
             .next_multiple_of(BLOCK_BYTES)
             .min(record_bytes(payload_bytes));
         let aligned_start = offset_in_record / BLOCK_BYTES * BLOCK_BYTES;
         if aligned_start <= BLOCK_BYTES {
             let (buffer_range, second_read, first_read_bytes) = (
-                offset_in_record..offset_in_record + bytes,
+                offset_in_record..offset_in_record + fetch_bytes,
                 None,
                 aligned_end,
             );
             return Some(Self {
                 request,
-                row,
+                index_row,
                 file,
                 segment_generation_id,
                 buffer_range,
@@ -481,15 +494,15 @@ impl<F> ReadPlan<F> {
         }
         let buffer_offset = BLOCK_BYTES + offset_in_record - aligned_start;
         let second_read = Some((
-            u64::from(row.offset) + aligned_start as u64,
+            u64::from(index_row.offset) + aligned_start as u64,
             BLOCK_BYTES..BLOCK_BYTES + aligned_end - aligned_start,
         ));
         Some(Self {
             request,
-            row,
+            index_row,
             file,
             segment_generation_id,
-            buffer_range: buffer_offset..buffer_offset + bytes,
+            buffer_range: buffer_offset..buffer_offset + fetch_bytes,
             second_read,
             first_read_bytes: BLOCK_BYTES,
         })
@@ -509,7 +522,7 @@ impl<F> ReadPlan<F> {
     ) -> PendingFetch<F, M> {
         let Self {
             request,
-            row,
+            index_row,
             file,
             segment_generation_id,
             buffer_range,
@@ -522,7 +535,7 @@ impl<F> ReadPlan<F> {
             skip_verification,
             buffer,
             callback,
-            row,
+            index_row,
             file,
             segment_generation_id,
             buffer_range,
@@ -549,7 +562,7 @@ fn map_read_error(result: &io::Result<()>) -> Result<(), ShardError> {
 fn check_header(
     buffer: &[u8],
     request: &FetchRange,
-    row: &IndexRow,
+    index_row: &IndexRow,
     segment_generation_id: u64,
     disk_id: DiskId,
 ) -> Result<ShardChecksums, ShardError> {
@@ -557,9 +570,9 @@ fn check_header(
     let stamp = RecordStamp::read(buffer, crc64).map_err(|_| damaged_error)?;
     let header = ShardHeader::read(buffer, crc64).map_err(|_| damaged_error)?;
     let is_expected = stamp.segment_generation == segment_generation_id
-        && stamp.sequence_number == row.sequence
+        && stamp.sequence_number == index_row.sequence
         && ShardKey::from(&header) == request.key
-        && header.payload_bytes == row.payload_bytes
+        && header.payload_bytes == index_row.payload_bytes
         && header.disk == disk_id;
     if !is_expected {
         return Err(damaged_error);

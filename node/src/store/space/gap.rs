@@ -131,9 +131,9 @@ mod tests {
             (state.live_records_and_bytes, state.recyclable_segments()),
             ((0, 0), vec![5])
         );
-        let (gap, unindexed_segments) = state.unindexed_segments().unwrap();
+        let (gap, unindexed_headers) = state.unindexed_segments().unwrap();
         assert_eq!(
-            (gap, unindexed_segments.len()),
+            (gap, unindexed_headers.len()),
             (
                 UnindexedRange {
                     first_order: 0,

@@ -113,9 +113,9 @@ impl<F> SpaceAccounting<F> {
             AppendLocation::ActiveSegment => {}
             AppendLocation::NextSegment => return AllocationOutcome::NextSegment,
             AppendLocation::Full => return AllocationOutcome::Full,
-            append_location @ (AppendLocation::NotReady | AppendLocation::SpareSegment) => {
+            append_location @ (AppendLocation::NotReady | AppendLocation::NeedsSpareSegment) => {
                 state.needs_spare_segment |=
-                    matches!(append_location, AppendLocation::SpareSegment);
+                    matches!(append_location, AppendLocation::NeedsSpareSegment);
                 self.maintenance_wakeup.notify_one();
                 return AllocationOutcome::Pending;
             }
@@ -154,7 +154,7 @@ impl<F> SpaceAccounting<F> {
             match state.append_location(record_bytes, purpose, self.segments_to_leave_free(purpose))
             {
                 AppendLocation::NotReady => {}
-                AppendLocation::SpareSegment => state.needs_spare_segment = true,
+                AppendLocation::NeedsSpareSegment => state.needs_spare_segment = true,
                 AppendLocation::ActiveSegment
                 | AppendLocation::NextSegment
                 | AppendLocation::Full => return,

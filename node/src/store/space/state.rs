@@ -74,7 +74,7 @@ pub(in crate::store) struct SpaceState<F> {
     pub(in crate::store) is_appending: bool,
     /// Whether the index is being replaced at the start of a rebuild. Nothing may be appended
     /// during that time.
-    pub(in crate::store) is_rebuilding: bool,
+    pub(in crate::store) is_replacing_index: bool,
     pub(in crate::store) pending_checkpoint: Option<FrozenRows>,
     /// Whether the checkpoint is waiting for free disk space.
     pub(in crate::store) is_checkpoint_blocked: bool,
@@ -148,12 +148,12 @@ impl<F> WriteHead<F> {
         self.limit_offset / 16 / BLOCK_BYTES as u32 * BLOCK_BYTES as u32
     }
 
-    /// Returns whether the next segment should be prepared, assuming that `bytes` more are
+    /// Returns whether the next segment should be prepared, assuming that `appended_bytes` more are
     /// appended. This becomes true early enough that no write has to wait at the tombstone reserve.
-    pub(in crate::store) fn needs_next_segment(&self, bytes: u32) -> bool {
+    pub(in crate::store) fn needs_next_segment(&self, appended_bytes: u32) -> bool {
         let remaining_bytes = self
             .limit_offset
-            .saturating_sub(self.end_offset.saturating_add(bytes));
+            .saturating_sub(self.end_offset.saturating_add(appended_bytes));
         remaining_bytes
             < ZERO_AHEAD_BYTES_MAX.max(self.tombstone_reserve_bytes() + MOVE_BATCH_BYTES_MAX)
     }
@@ -166,7 +166,7 @@ pub(super) enum AppendLocation {
     NextSegment,
     NotReady,
     /// A new segment is needed, and this record is allowed to use a spare segment.
-    SpareSegment,
+    NeedsSpareSegment,
     Full,
 }
 
@@ -209,7 +209,7 @@ impl<F> SpaceState<F> {
             needs_spare_segment: false,
             is_stopping: false,
             is_appending: true,
-            is_rebuilding: false,
+            is_replacing_index: false,
             pending_checkpoint: None,
             is_checkpoint_blocked: false,
             checkpointed_order: 0,
@@ -227,15 +227,16 @@ impl<F> SpaceState<F> {
 
     pub(super) fn append_location(
         &self,
-        bytes: u32,
+        record_bytes: u32,
         purpose: AllocationPurpose,
         segments_to_leave_free: u64,
     ) -> AppendLocation {
         let record_fits = |head: &WriteHead<F>, reserve_bytes: u32| {
-            head.end_offset.saturating_add(bytes) <= head.limit_offset.saturating_sub(reserve_bytes)
+            head.end_offset.saturating_add(record_bytes)
+                <= head.limit_offset.saturating_sub(reserve_bytes)
         };
         let active_segment_if_ready = |head: &WriteHead<F>| {
-            if head.end_offset.saturating_add(bytes) <= head.ready_end_offset {
+            if head.end_offset.saturating_add(record_bytes) <= head.ready_end_offset {
                 AppendLocation::ActiveSegment
             } else {
                 AppendLocation::NotReady
@@ -267,15 +268,15 @@ impl<F> SpaceState<F> {
                 active_segment_if_ready(head)
             }
             (_, None) if purpose != AllocationPurpose::Shard && !self.is_completely_full => {
-                AppendLocation::SpareSegment
+                AppendLocation::NeedsSpareSegment
             }
             (_, None) if self.is_full_for_shards => AppendLocation::Full,
             (_, None) => AppendLocation::NotReady,
         }
     }
 
-    pub(super) fn update_mean_record_size(&mut self, bytes: u32) {
-        self.mean_record_bytes = self.mean_record_bytes / 4 * 3 + bytes / 4;
+    pub(super) fn update_mean_record_size(&mut self, record_bytes: u32) {
+        self.mean_record_bytes = self.mean_record_bytes / 4 * 3 + record_bytes / 4;
         self.has_large_records = self.mean_record_bytes
             >= if self.has_large_records {
                 SMALL_RECORD_BYTES
@@ -319,21 +320,23 @@ impl<F> SpaceState<F> {
             .next_power_of_two()
     }
 
-    /// Returns whether appending `bytes` more gives the maintenance thread work, either zeroing
+    /// Returns whether appending `appended_bytes` more gives the maintenance thread work, either zeroing
     /// space or preparing the next segment.
-    pub(super) fn needs_maintenance(&self, bytes: u32) -> bool {
+    pub(super) fn needs_maintenance(&self, appended_bytes: u32) -> bool {
         if self.has_unzeroed_space && !self.has_large_records {
             return true;
         }
         let (lacks_next_segment, is_full_for_shards) =
             (self.next_head.is_none(), self.is_full_for_shards);
         self.active_head.as_ref().is_none_or(|head| {
-            let end_offset = head.end_offset.saturating_add(bytes);
+            let end_offset = head.end_offset.saturating_add(appended_bytes);
             let needs_zeroing = head.ready_end_offset.saturating_sub(end_offset)
                 < self.zero_ahead_bytes()
                 && head.ready_end_offset < head.limit_offset;
             needs_zeroing
-                || (lacks_next_segment && !is_full_for_shards && head.needs_next_segment(bytes))
+                || (lacks_next_segment
+                    && !is_full_for_shards
+                    && head.needs_next_segment(appended_bytes))
         })
     }
 
@@ -490,7 +493,7 @@ impl<F> SpaceState<F> {
                 .filter_map(|number| self.segments.get(number))
                 .map(summarise)
                 .collect(),
-            headers_below_order: self
+            checkpointed_generation_limit: self
                 .includes_headers_in_checkpoints
                 .then_some(self.next_order),
             gap: self.gap,
@@ -635,11 +638,11 @@ mod tests {
         state.include_headers_in_checkpoints();
         let CheckpointMeta {
             segment_summaries,
-            headers_below_order,
+            checkpointed_generation_limit,
             ..
         } = state.take_checkpoint_meta();
         assert_eq!(
-            (segment_summaries.len(), headers_below_order),
+            (segment_summaries.len(), checkpointed_generation_limit),
             (1000, Some(1002)),
             "the first checkpoint with headers must include every segment"
         );
@@ -670,12 +673,12 @@ mod tests {
                     AllocationPurpose::MovedShard,
                     AllocationPurpose::Tombstone,
                 ] {
-                    let is_placed = matches!(
+                    let fits_in_active_segment = matches!(
                         state.append_location(MOVE_BATCH_BYTES_MAX, purpose, 0),
                         AppendLocation::ActiveSegment
                     );
                     assert!(
-                        is_placed || needs_next_segment,
+                        fits_in_active_segment || needs_next_segment,
                         "{purpose:?} at {end_offset} of {limit_offset}"
                     );
                 }

@@ -142,11 +142,11 @@ mod tests {
     fn dead_bytes_does_not_take_the_lock() {
         let dir = tempfile::tempdir().unwrap();
         let (disk, disk_id) = (FaultyDisk::new(dir.path()), DiskId(1));
-        let (cluster, node) = (ClusterId([1; 16]), NodeId(1));
+        let (cluster_id, node_id) = (ClusterId([1; 16]), NodeId(1));
         let superblock = Superblock {
-            cluster,
+            cluster_id,
             disk_id,
-            node,
+            node_id,
             disk_generation: 1,
             segment_bytes: 1 << 20,
         };

@@ -42,17 +42,17 @@ impl TestCluster {
         let map = self.metadata.refresh_map().await.unwrap();
         let copies_referenced_by = |row: StripeRow| {
             let map = Arc::clone(&map);
-            ShardIndex::all().map(move |index| {
+            ShardIndex::all().map(move |shard_index| {
                 let disk_id = row
-                    .override_for(index)
-                    .or(map.home_disk_of(&row, index))
+                    .override_for(shard_index)
+                    .or(map.home_disk_of(&row, shard_index))
                     .unwrap();
                 (
                     disk_id,
                     ShardKey {
                         stripe: row.id,
-                        index,
-                        digest: row.digests[index.get()],
+                        index: shard_index,
+                        digest: row.digests[shard_index.get()],
                     },
                 )
             })
@@ -64,10 +64,10 @@ impl TestCluster {
             .collect()
     }
 
-    /// Waits until at most `max_stripes` rows remain in the stripe table.
-    async fn wait_for_stripe_removal(&self, max_stripes: usize) {
+    /// Waits until at most `max_stripe_count` rows remain in the stripe table.
+    async fn wait_for_stripe_removal(&self, max_stripe_count: usize) {
         let started_at = Instant::now();
-        while self.stripe_rows().await.len() > max_stripes {
+        while self.stripe_rows().await.len() > max_stripe_count {
             assert!(started_at.elapsed() < REPAIR_TIMEOUT);
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -133,12 +133,12 @@ impl TestCluster {
     /// Stores a shard copy that no stripe row references.
     async fn store_orphan(&mut self, stripe_id: StripeId, disk_id: u32) {
         let payload = test_payload(9, SHARD_BYTES_MIN);
-        let (block_crcs, index) = (block_sums(&payload), ShardIndex::new(3).unwrap());
-        let digest = shard_digest(stripe_id, index, payload.len() as u32, &block_crcs);
+        let (block_crcs, shard_index) = (block_sums(&payload), ShardIndex::new(3).unwrap());
+        let digest = shard_digest(stripe_id, shard_index, payload.len() as u32, &block_crcs);
         let (payload_bytes, epoch) = (payload.len() as u32, self.metadata.map().epoch);
         let header = ShardHeader {
             stripe: stripe_id,
-            index,
+            index: shard_index,
             payload_bytes,
             epoch,
             disk: DiskId(disk_id),
@@ -182,10 +182,10 @@ fn garbage_is_collected_and_open_stripes_are_kept() {
         // Create two unreferenced copies. One belongs to an open stripe, which has an id and may
         // still be committed. The other is a surplus copy of a committed stripe's shard, like those
         // that hedged writes leave behind.
-        let open_stripe = cluster
+        let open_stripe_ticket = cluster
             .writer_lease
             .allocate_stripe(tenfour_types::MetaGroupId(1));
-        cluster.store_orphan(open_stripe.id(), 5).await;
+        cluster.store_orphan(open_stripe_ticket.id(), 5).await;
         let committed_stripe_id = cluster.stripe_rows().await[0].id;
         let home_disk = cluster
             .metadata
@@ -201,7 +201,8 @@ fn garbage_is_collected_and_open_stripes_are_kept() {
         }
         cluster.writer_lease.publish_watermarks().await.unwrap();
         wait_for_rounds(&collectors, 2).await;
-        let belongs_to_open_stripe = |(_, key): &(DiskId, ShardKey)| key.stripe == open_stripe.id();
+        let belongs_to_open_stripe =
+            |(_, key): &(DiskId, ShardKey)| key.stripe == open_stripe_ticket.id();
         assert_eq!(
             cluster
                 .stored_copies()
@@ -217,7 +218,7 @@ fn garbage_is_collected_and_open_stripes_are_kept() {
                 .sum::<u64>(),
             1
         );
-        drop(open_stripe);
+        drop(open_stripe_ticket);
         cluster.wait_for_stripe_removal(15).await;
         cluster.writer_lease.publish_watermarks().await.unwrap();
         cluster.wait_until_collected().await;
@@ -309,7 +310,7 @@ fn gc_deletes_nothing_while_state_mark_is_unrecognised() {
         // wiped or restored. Simulate that by changing the mark and then deleting some objects.
         let replace_state_mark = async |old_mark: StateMark, new_mark| {
             let command = ClusterCommand::SetStateMark {
-                expected_mark: Some(old_mark.id),
+                expected_mark_id: Some(old_mark.id),
                 state_mark: new_mark,
             };
             cluster
@@ -371,14 +372,14 @@ fn node_with_used_disks_rejects_reinitialised_metadata() {
             start_metadata_service(&cluster.dir.path().join("new-meta"), listen_address).await;
         assert_eq!(find_unknown_disk().await, Some(DiskId(5)));
         for (adopts_all_shards, expected_unknown_disk) in [(false, Some(DiskId(5))), (true, None)] {
-            let expected_mark = (adopts_all_shards).then_some(1);
+            let expected_mark_id = (adopts_all_shards).then_some(1);
             let state_mark = StateMark {
                 id: 1 + u128::from(adopts_all_shards),
                 adopts_all_shards,
             };
             new_metadata
                 .cluster_command(ClusterCommand::SetStateMark {
-                    expected_mark,
+                    expected_mark_id,
                     state_mark,
                 })
                 .await

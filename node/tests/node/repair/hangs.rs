@@ -165,7 +165,7 @@ fn hung_disk_does_not_block_gc_of_other_disks() {
         ))
         .unwrap();
         for (disk_id, disk) in &disks {
-            let (payload, index) = (
+            let (payload, shard_index) = (
                 test_payload(9, SHARD_BYTES_MIN),
                 ShardIndex::new(3).unwrap(),
             );
@@ -176,11 +176,11 @@ fn hung_disk_does_not_block_gc_of_other_disks() {
             );
             let (epoch, digest) = (
                 metadata.map().epoch,
-                shard_digest(stripe_id, index, payload_bytes, &block_crcs),
+                shard_digest(stripe_id, shard_index, payload_bytes, &block_crcs),
             );
             let header = ShardHeader {
                 stripe: stripe_id,
-                index,
+                index: shard_index,
                 payload_bytes,
                 epoch,
                 disk: *disk_id,
@@ -193,8 +193,9 @@ fn hung_disk_does_not_block_gc_of_other_disks() {
                 .unwrap();
             assert!(header.write(&block_crcs, crc64, &mut record_buffer[..payload_offset]));
             record_buffer[payload_offset..payload_offset + payload.len()].copy_from_slice(&payload);
-            let record = VerifiedRecord::verify(record_buffer, payload_offset + payload.len());
-            let record = record.unwrap_or_else(|(_, error)| panic!("{error}"));
+            let verify_result =
+                VerifiedRecord::verify(record_buffer, payload_offset + payload.len());
+            let record = verify_result.unwrap_or_else(|(_, error)| panic!("{error}"));
             node.disk(*disk_id)
                 .unwrap()
                 .store_async(record)

@@ -14,16 +14,16 @@ fn lost_shards_are_reconstructed_by_helper_nodes() {
         }
         replace_disk(&mut cluster).await;
         assert!(cluster.metadata.level() >= REMOTE_RECONSTRUCTION_LEVEL);
-        let helper_repairs = cluster.nodes.iter().filter(|(node_id, _)| **node_id != 5);
-        let helper_repairs: Vec<_> = helper_repairs
+        let helper_nodes = cluster.nodes.iter().filter(|(node_id, _)| **node_id != 5);
+        let helper_repair_tasks: Vec<_> = helper_nodes
             .map(|(_, running_node)| running_node.node.start_repair(cluster.metadata.clone()))
             .collect();
-        let replaced_node_repair = cluster.nodes[&5]
+        let replaced_node_repair_task = cluster.nodes[&5]
             .node
             .start_repair(cluster.metadata.clone());
         cluster.wait_until_repaired().await;
-        let replaced_node_progress = replaced_node_repair.progress();
-        let helper_bytes_read: u64 = helper_repairs
+        let replaced_node_progress = replaced_node_repair_task.progress();
+        let helper_bytes_read: u64 = helper_repair_tasks
             .iter()
             .map(|helper_repair| helper_repair.progress().bytes_read)
             .sum();
@@ -37,12 +37,12 @@ fn lost_shards_are_reconstructed_by_helper_nodes() {
             helper_bytes_read > 6 * replaced_node_progress.bytes_rebuilt,
             "helpers read {helper_bytes_read} bytes for {replaced_node_progress:?}"
         );
-        let helper_count = helper_repairs
+        let helper_count = helper_repair_tasks
             .iter()
             .filter(|helper_repair| helper_repair.progress().bytes_read > 0)
             .count();
         assert!(helper_count > 3, "only {helper_count} nodes took part");
-        drop((replaced_node_repair, helper_repairs));
+        drop((replaced_node_repair_task, helper_repair_tasks));
         cluster.shut_down().await;
     });
 }

@@ -44,17 +44,17 @@ fn lost_disk_is_rebuilt_across_repair_restart() {
         );
 
         // Stop the first repair task early. The second task must finish the work.
-        let first_repair = cluster.nodes[&5]
+        let first_repair_task = cluster.nodes[&5]
             .node
             .start_repair(cluster.metadata.clone());
         tokio::time::sleep(Duration::from_millis(60)).await;
-        let first_task_rebuilt_count = first_repair.progress().shards_rebuilt;
-        drop(first_repair);
-        let repair = cluster.nodes[&5]
+        let first_task_rebuilt_count = first_repair_task.progress().shards_rebuilt;
+        drop(first_repair_task);
+        let second_repair_task = cluster.nodes[&5]
             .node
             .start_repair(cluster.metadata.clone());
         cluster.wait_until_repaired().await;
-        let progress = repair.progress();
+        let progress = second_repair_task.progress();
         // A shard that was being stored when the first task was dropped may be counted by neither
         // task.
         assert!(
@@ -65,7 +65,7 @@ fn lost_disk_is_rebuilt_across_repair_restart() {
             progress.bytes_read >= 9 * progress.bytes_rebuilt,
             "each rebuild must read about ten times the bytes that it rebuilds: {progress:?}"
         );
-        drop(repair);
+        drop(second_repair_task);
         cluster.shut_down().await;
     });
 }
@@ -81,11 +81,11 @@ fn repair_reads_nothing_while_too_many_nodes_are_down() {
             cluster.stop_node(node_number).await;
         }
         replace_disk(&mut cluster).await;
-        let repair = cluster.nodes[&5]
+        let repair_task = cluster.nodes[&5]
             .node
             .start_repair(cluster.metadata.clone());
         let started_at = Instant::now();
-        while repair.progress().shards_left == 0 {
+        while repair_task.progress().shards_left == 0 {
             assert!(started_at.elapsed() < REPAIR_TIMEOUT);
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -93,12 +93,12 @@ fn repair_reads_nothing_while_too_many_nodes_are_down() {
             cluster.start_node(node_number, node_number).await;
         }
         cluster.wait_until_repaired().await;
-        let progress = repair.progress();
+        let progress = repair_task.progress();
         assert_eq!(
             (progress.shards_rebuilt, progress.bytes_read),
             (20, 10 * progress.bytes_rebuilt)
         );
-        drop(repair);
+        drop(repair_task);
         cluster.shut_down().await;
     });
 }
@@ -114,34 +114,34 @@ fn unrepairable_stripe_backs_off_without_blocking_others() {
             cluster.metadata.refresh_map().await.unwrap(),
             cluster.stripe_rows().await,
         );
-        let delete_shard = async |row: &StripeRow, index: ShardIndex| {
-            let home_disk = map.home_disk_of(row, index).unwrap();
+        let delete_shard = async |row: &StripeRow, shard_index: ShardIndex| {
+            let home_disk = map.home_disk_of(row, shard_index).unwrap();
             let disk_store = cluster.nodes[&map.node_of(home_disk).unwrap().0]
                 .node
                 .disk(home_disk)
                 .unwrap();
             let key = ShardKey {
                 stripe: row.id,
-                index,
-                digest: row.digests[index.get()],
+                index: shard_index,
+                digest: row.digests[shard_index.get()],
             };
             disk_store.delete_async(vec![key]).await.unwrap();
             (disk_store, key)
         };
         let mut lost_shards = Vec::new();
-        for index in ShardIndex::all().take(PARITY_SHARDS + 1) {
-            lost_shards.push(delete_shard(&rows[0], index).await);
+        for shard_index in ShardIndex::all().take(PARITY_SHARDS + 1) {
+            lost_shards.push(delete_shard(&rows[0], shard_index).await);
         }
         let (disk_store, key) = &lost_shards[0];
         disk_store.mark_missing(*key);
         let node = &cluster.nodes[&map.node_of(disk_store.id()).unwrap().0].node;
-        let repair = node.start_repair(cluster.metadata.clone());
+        let repair_task = node.start_repair(cluster.metadata.clone());
         // Each repair attempt reads all surviving shards, so `bytes_read` shows how many attempts
         // have been made.
         let (bytes_per_attempt, mut attempt_times) =
             ((DATA_SHARDS - 1) * rows[0].shard_bytes(), Vec::new());
         for attempt in 1..=3 {
-            while repair.progress().bytes_read < (attempt * bytes_per_attempt) as u64 {
+            while repair_task.progress().bytes_read < (attempt * bytes_per_attempt) as u64 {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
             attempt_times.push(Instant::now());
@@ -167,7 +167,7 @@ fn unrepairable_stripe_backs_off_without_blocking_others() {
             );
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        drop((repair, disk_store, lost_shards));
+        drop((repair_task, disk_store, lost_shards));
         cluster.shut_down().await;
     });
 }
@@ -197,11 +197,11 @@ fn repair_reads_out_of_service_disks_as_last_resort() {
                 .all(|row| map.redundancy(row).node_tolerance.is_none())
         );
         let nodes = cluster.nodes.values();
-        let repairs: Vec<_> = nodes
+        let repair_tasks: Vec<_> = nodes
             .map(|running_node| running_node.node.start_repair(cluster.metadata.clone()))
             .collect();
         cluster.wait_until_repaired().await;
-        drop(repairs);
+        drop(repair_tasks);
         cluster.shut_down().await;
     });
 }
@@ -239,7 +239,7 @@ async fn assert_two_lost_shards_are_rebuilt_in_one_pass(cluster: &TestCluster) {
     let disk_store = node.disk(disk_id).unwrap();
     disk_store.delete_async(keys.clone()).await.unwrap();
     keys.iter().for_each(|key| disk_store.mark_missing(*key));
-    let repair = node.start_repair(cluster.metadata.clone());
+    let repair_task = node.start_repair(cluster.metadata.clone());
     let started_at = Instant::now();
     // A shard disappears from `damaged_keys` as soon as its rewrite starts, so wait until
     // verification succeeds instead.
@@ -250,14 +250,14 @@ async fn assert_two_lost_shards_are_rebuilt_in_one_pass(cluster: &TestCluster) {
         }
     }
     assert_eq!(disk_store.damaged_keys(), []);
-    assert_eq!(repair.progress().bytes_read, 10 * shard_bytes);
+    assert_eq!(repair_task.progress().bytes_read, 10 * shard_bytes);
 }
 
 #[test]
 fn displaced_shards_are_copied_back_and_lost_node_is_rebuilt() {
     run_over_shm(async |provider| {
         let mut cluster = TestCluster::start(provider).await;
-        let start_repairs = |cluster: &TestCluster| {
+        let start_repair_tasks = |cluster: &TestCluster| {
             cluster
                 .nodes
                 .values()
@@ -279,13 +279,13 @@ fn displaced_shards_are_copied_back_and_lost_node_is_rebuilt() {
         );
         assert_two_lost_shards_are_rebuilt_in_one_pass(&cluster).await;
         cluster.set_heartbeats([3, 9], true).await;
-        let repairs = start_repairs(&cluster);
+        let repair_tasks = start_repair_tasks(&cluster);
         cluster.wait_until_repaired().await;
-        let bytes_read: u64 = repairs
+        let bytes_read: u64 = repair_tasks
             .iter()
             .map(|repair| repair.progress().bytes_read)
             .sum();
-        let bytes_rebuilt: u64 = repairs
+        let bytes_rebuilt: u64 = repair_tasks
             .iter()
             .map(|repair| repair.progress().bytes_rebuilt)
             .sum();
@@ -293,7 +293,7 @@ fn displaced_shards_are_copied_back_and_lost_node_is_rebuilt() {
             bytes_read, bytes_rebuilt,
             "the shards should be copied, not reconstructed"
         );
-        drop(repairs);
+        drop(repair_tasks);
 
         // Remove one node permanently. Its shards must be reconstructed, and several of the other
         // nodes must share that work.
@@ -308,9 +308,9 @@ fn displaced_shards_are_copied_back_and_lost_node_is_rebuilt() {
             .await
             .unwrap()
             .unwrap();
-        let repairs = start_repairs(&cluster);
+        let repair_tasks = start_repair_tasks(&cluster);
         cluster.wait_until_repaired().await;
-        let participating_node_count = repairs
+        let participating_node_count = repair_tasks
             .iter()
             .filter(|repair| repair.progress().shards_rebuilt > 0)
             .count();
@@ -318,7 +318,7 @@ fn displaced_shards_are_copied_back_and_lost_node_is_rebuilt() {
             participating_node_count > 3,
             "only {participating_node_count} nodes took part in rebuilding the removed node's shards"
         );
-        drop(repairs);
+        drop(repair_tasks);
         cluster.shut_down().await;
     });
 }
@@ -338,21 +338,21 @@ fn shard_is_rebuilt_despite_wrong_stored_parity() {
                 .await;
         }
         let map = cluster.metadata.refresh_map().await.unwrap();
-        let mut repairs = Vec::new();
+        let mut repair_tasks = Vec::new();
         let mut lost_shards = Vec::new();
         for row in cluster.stripe_rows().await {
-            let index = ShardIndex::new(0).unwrap();
-            let home_disk = map.home_disk_of(&row, index).unwrap();
+            let shard_index = ShardIndex::new(0).unwrap();
+            let home_disk = map.home_disk_of(&row, shard_index).unwrap();
             let node = &cluster.nodes[&map.node_of(home_disk).unwrap().0].node;
             let disk_store = node.disk(home_disk).unwrap();
             let key = ShardKey {
                 stripe: row.id,
-                index,
+                index: shard_index,
                 digest: row.digests[0],
             };
             disk_store.delete_async(vec![key]).await.unwrap();
             disk_store.mark_missing(key);
-            repairs.push(node.start_repair(cluster.metadata.clone()));
+            repair_tasks.push(node.start_repair(cluster.metadata.clone()));
             lost_shards.push((disk_store, key));
         }
         let started_at = Instant::now();
@@ -362,7 +362,7 @@ fn shard_is_rebuilt_despite_wrong_stored_parity() {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         }
-        drop(repairs);
+        drop(repair_tasks);
         cluster.shut_down().await;
     });
 }
@@ -403,7 +403,7 @@ fn unrepairable_parity_shard_does_not_block_data_shard_repair() {
         });
         disk_store.delete_async(keys.to_vec()).await.unwrap();
         keys.iter().for_each(|key| disk_store.mark_missing(*key));
-        let repair = node.start_repair(cluster.metadata.clone());
+        let repair_task = node.start_repair(cluster.metadata.clone());
         let started_at = Instant::now();
         while disk_store.verify_async(keys[0]).await != Ok(()) {
             assert!(started_at.elapsed() < REPAIR_TIMEOUT);
@@ -413,7 +413,7 @@ fn unrepairable_parity_shard_does_not_block_data_shard_repair() {
             disk_store.verify_async(keys[1]).await.is_err(),
             "repair stored a parity shard although it cannot match its digest"
         );
-        drop(repair);
+        drop(repair_task);
         cluster.shut_down().await;
     });
 }
@@ -463,8 +463,8 @@ fn corrupt_shard_is_rebuilt_on_same_disk() {
             .into_iter()
             .find(|row| row.shard_bytes() > 50_000)
             .unwrap();
-        let index = ShardIndex::new(4).unwrap();
-        let home_disk = map.home_disk_of(&row, index).unwrap();
+        let shard_index = ShardIndex::new(4).unwrap();
+        let home_disk = map.home_disk_of(&row, shard_index).unwrap();
         let node_number = map.node_of(home_disk).unwrap().0;
         // The stripe row does not say which object it belongs to, so search for the payloads of all
         // objects.
@@ -477,7 +477,7 @@ fn corrupt_shard_is_rebuilt_on_same_disk() {
             })
             .sum();
         assert!(corrupted_count >= 1);
-        let repairs: Vec<_> = cluster
+        let repair_tasks: Vec<_> = cluster
             .nodes
             .values()
             .map(|running_node| running_node.node.start_repair(cluster.metadata.clone()))
@@ -486,8 +486,8 @@ fn corrupt_shard_is_rebuilt_on_same_disk() {
         let verify_shard = async || {
             let key = ShardKey {
                 stripe: row.id,
-                index,
-                digest: row.digests[index.get()],
+                index: shard_index,
+                digest: row.digests[shard_index.get()],
             };
             disk_store.verify_async(key).await
         };
@@ -507,7 +507,7 @@ fn corrupt_shard_is_rebuilt_on_same_disk() {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         assert_eq!(disk_store.damaged_keys(), []);
-        drop(repairs);
+        drop(repair_tasks);
         drop(disk_store);
         cluster.shut_down().await;
     });
@@ -527,9 +527,9 @@ fn shard_is_rebuilt_despite_undetected_corruption_in_a_source() {
         let [missing_index, corrupt_index] = [0, 4].map(|index| ShardIndex::new(index).unwrap());
         let (mut lost_shards, mut corrupted_count) = (Vec::new(), 0);
         for row in cluster.stripe_rows().await {
-            let [home_disk, corrupt_disk] =
+            let [missing_shard_disk, corrupt_shard_disk] =
                 [missing_index, corrupt_index].map(|index| map.home_disk_of(&row, index).unwrap());
-            let dir = cluster.disk_dir(map.node_of(corrupt_disk).unwrap().0);
+            let dir = cluster.disk_dir(map.node_of(corrupt_shard_disk).unwrap().0);
             corrupted_count += (0..STRIPE_COUNT)
                 .map(|object_number| {
                     corrupt_matching_bytes(
@@ -538,9 +538,9 @@ fn shard_is_rebuilt_despite_undetected_corruption_in_a_source() {
                     )
                 })
                 .sum::<usize>();
-            let disk_store = cluster.nodes[&map.node_of(home_disk).unwrap().0]
+            let disk_store = cluster.nodes[&map.node_of(missing_shard_disk).unwrap().0]
                 .node
-                .disk(home_disk)
+                .disk(missing_shard_disk)
                 .unwrap();
             let key = ShardKey {
                 stripe: row.id,
@@ -555,7 +555,7 @@ fn shard_is_rebuilt_despite_undetected_corruption_in_a_source() {
             (lost_shards.len(), corrupted_count),
             (STRIPE_COUNT as usize, STRIPE_COUNT as usize)
         );
-        let repairs: Vec<_> = cluster
+        let repair_tasks: Vec<_> = cluster
             .nodes
             .values()
             .map(|running_node| running_node.node.start_repair(cluster.metadata.clone()))
@@ -569,7 +569,7 @@ fn shard_is_rebuilt_despite_undetected_corruption_in_a_source() {
         }
         // For each stripe, repair picks a different 10 of the 13 surviving shards. It therefore
         // comes across most of the corrupt shards, and must rebuild at least one.
-        while repairs
+        while repair_tasks
             .iter()
             .map(|repair| repair.progress().shards_rebuilt)
             .sum::<u64>()
@@ -581,7 +581,7 @@ fn shard_is_rebuilt_despite_undetected_corruption_in_a_source() {
             );
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        drop(repairs);
+        drop(repair_tasks);
         cluster.shut_down().await;
     });
 }

@@ -134,7 +134,7 @@ impl TestCluster {
         let bucket_name = BucketName::new("bucket").unwrap();
         let create_bucket_command = ClusterCommand::CreateBucket {
             name: bucket_name,
-            owner: ROOT_ACCESS_KEY.to_owned(),
+            owner_access_key: ROOT_ACCESS_KEY.to_owned(),
             created_ms: 1,
         };
         let ClusterSuccess::Bucket(bucket) = metadata
@@ -278,16 +278,16 @@ impl TestCluster {
 
     /// Stops or resumes the nodes' heartbeats, and waits until the cluster map shows the nodes as
     /// down or up.
-    async fn set_heartbeats(&self, node_numbers: [u32; 2], is_alive: bool) {
+    async fn set_heartbeats(&self, node_numbers: [u32; 2], is_enabled: bool) {
         for node_number in node_numbers {
             let mut live_nodes = self.live_nodes.lock().unwrap();
-            let _ = if is_alive {
+            let _ = if is_enabled {
                 live_nodes.insert(node_number)
             } else {
                 live_nodes.remove(&node_number)
             };
         }
-        let expected_state = if is_alive {
+        let expected_state = if is_enabled {
             NodeState::Up
         } else {
             NodeState::Down
@@ -325,7 +325,7 @@ impl TestCluster {
         let object_key = ObjectKey::new(&format!("object-{object_number}")).unwrap();
         let meta_group = self.metadata.group_of(self.bucket.id, &object_key);
         let mut stripe_ticket = self.writer_lease.allocate_stripe(meta_group);
-        let placement_group =
+        let placement_group_id =
             tenfour_types::PlacementGroupId((object_number % map.groups.len() as u64) as u32);
         let data_shards: Vec<Vec<u8>> = (0..DATA_SHARDS as u64)
             .map(|shard_index| test_payload(object_number * 100 + shard_index, shard_bytes))
@@ -346,33 +346,33 @@ impl TestCluster {
         modify_shards(&mut shards);
         let mut row = StripeRow {
             id: stripe_ticket.id(),
-            group: placement_group,
+            group: placement_group_id,
             epoch: map.epoch,
             data_bytes: (shard_bytes * DATA_SHARDS) as u32,
             live_bytes: 0,
             digests: [tenfour_types::Digest([0; 16]); TOTAL_SHARDS],
             overrides: Vec::new(),
         };
-        for (index, shard) in ShardIndex::all().zip(&shards) {
-            let block_crcs = block_sums(shard);
-            let digest = shard_digest(row.id, index, shard_bytes as u32, &block_crcs);
-            row.digests[index.get()] = digest;
-            let home_disk = map.home_disk_of(&row, index).unwrap();
+        for (shard_index, payload) in ShardIndex::all().zip(&shards) {
+            let block_crcs = block_sums(payload);
+            let digest = shard_digest(row.id, shard_index, shard_bytes as u32, &block_crcs);
+            row.digests[shard_index.get()] = digest;
+            let home_disk = map.home_disk_of(&row, shard_index).unwrap();
             let destination_disk = if map.is_usable(home_disk) {
                 home_disk
             } else {
-                let next_index = ShardIndex::new((index.get() + 1) % TOTAL_SHARDS).unwrap();
+                let next_index = ShardIndex::new((shard_index.get() + 1) % TOTAL_SHARDS).unwrap();
                 map.home_disk_of(&row, next_index).unwrap()
             };
             if destination_disk != home_disk {
                 row.overrides.push(PlacementOverride {
-                    index,
+                    index: shard_index,
                     disk: destination_disk,
                 });
             }
             let header = ShardHeader {
                 stripe: row.id,
-                index,
+                index: shard_index,
                 payload_bytes: shard_bytes as u32,
                 epoch: map.epoch,
                 disk: destination_disk,
@@ -381,7 +381,7 @@ impl TestCluster {
             self.store_shard(
                 &header,
                 &block_crcs,
-                shard,
+                payload,
                 map.node_of(destination_disk).unwrap().0,
             )
             .await;
@@ -432,21 +432,21 @@ impl TestCluster {
         &mut self,
         header: &ShardHeader,
         block_crcs: &[u64],
-        shard: &[u8],
+        payload: &[u8],
         node_number: u32,
     ) {
         let mut record_buffer = self
             .rdma_domain
             .pool()
-            .lease(record_bytes(shard.len()))
+            .lease(record_bytes(payload.len()))
             .await
             .unwrap();
-        let payload_offset = payload_offset_bytes(shard.len());
+        let payload_offset = payload_offset_bytes(payload.len());
         assert!(header.write(block_crcs, crc64, &mut record_buffer[..payload_offset]));
-        record_buffer[payload_offset..payload_offset + shard.len()].copy_from_slice(shard);
+        record_buffer[payload_offset..payload_offset + payload.len()].copy_from_slice(payload);
         let record_slice = record_buffer
             .freeze()
-            .slice(0..payload_offset + shard.len())
+            .slice(0..payload_offset + payload.len())
             .unwrap();
         let running_node = self.nodes.get_mut(&node_number).unwrap();
         let staging_range = running_node.staging_slots[0]
@@ -537,13 +537,13 @@ impl TestCluster {
         rows: &[StripeRow],
     ) -> Option<(StripeId, DiskId, ShardError)> {
         for row in rows {
-            for index in ShardIndex::all() {
-                let home_disk = map.home_disk_of(row, index).unwrap();
+            for shard_index in ShardIndex::all() {
+                let home_disk = map.home_disk_of(row, shard_index).unwrap();
                 let running_node = &self.nodes[&map.node_of(home_disk).unwrap().0];
                 let key = ShardKey {
                     stripe: row.id,
-                    index,
-                    digest: row.digests[index.get()],
+                    index: shard_index,
+                    digest: row.digests[shard_index.get()],
                 };
                 if let Err(error) = running_node
                     .node

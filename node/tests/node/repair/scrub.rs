@@ -72,14 +72,14 @@ async fn damage_shards(cluster: &TestCluster) -> BTreeMap<u32, u64> {
     let records_on_node = |node_number: u32| read_records(&cluster.disk_dir(node_number));
     let mut damaged_count_by_node = BTreeMap::new();
 
-    let corrupt_records: Vec<RecordOnDisk> = records_on_node(1).into_iter().step_by(3).collect();
-    for (record_index, record) in corrupt_records.iter().enumerate() {
+    let records_to_corrupt: Vec<RecordOnDisk> = records_on_node(1).into_iter().step_by(3).collect();
+    for (record_index, record) in records_to_corrupt.iter().enumerate() {
         let offset = payload_offset_bytes(record.header.payload_bytes as usize) + record_index;
         let original_byte =
             std::fs::read(&record.segment_path).unwrap()[record.file_offset as usize + offset];
         record.overwrite(offset, &[original_byte ^ (1 << (record_index % 8))]);
     }
-    damaged_count_by_node.insert(1, corrupt_records.len() as u64);
+    damaged_count_by_node.insert(1, records_to_corrupt.len() as u64);
 
     // Node 2: simulate a misdirected write. Also simulate a lost write, which leaves a sector's old
     // contents in place.
@@ -160,28 +160,28 @@ fn one_cycle_finds_all_damage_and_rewrites_no_intact_shard() {
         let expected_rebuild_count =
             |node_number: &u32| damaged_count_by_node.get(node_number).copied().unwrap_or(0);
         while !tasks.iter().all(|(node_number, (repair, scrub))| {
-            let progress = scrub.progress();
+            let scrub_progress = scrub.progress();
             // Also wait for `shards_rebuilt`, which is updated shortly after the rebuilt shard is
             // stored.
-            progress.completed_request == 1
-                && progress.pending_rebuilds == 0
+            scrub_progress.completed_request == 1
+                && scrub_progress.pending_rebuilds == 0
                 && repair.progress().shards_rebuilt >= expected_rebuild_count(node_number)
         }) {
             assert!(started_at.elapsed() < REPAIR_TIMEOUT);
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         for (node_number, (repair, scrub)) in &tasks {
-            let (progress, expected_count) =
+            let (scrub_progress, expected_count) =
                 (scrub.progress(), expected_rebuild_count(node_number));
             assert_eq!(
-                progress.damaged_shards + progress.missing_shards,
+                scrub_progress.damaged_shards + scrub_progress.missing_shards,
                 expected_count,
-                "node {node_number}: {progress:?}"
+                "node {node_number}: {scrub_progress:?}"
             );
             assert_eq!(
-                progress.missing_shards,
+                scrub_progress.missing_shards,
                 u64::from(*node_number == 3),
-                "node {node_number}: {progress:?}"
+                "node {node_number}: {scrub_progress:?}"
             );
             assert_eq!(
                 repair.progress().shards_rebuilt,
@@ -273,12 +273,12 @@ fn shard_index_rebuild_does_not_trigger_repair_or_garbage_collection() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         for (node_number, (repair, scrub, garbage_collector)) in &tasks {
-            let progress = scrub.progress();
+            let scrub_progress = scrub.progress();
             assert_eq!(
                 (
-                    progress.damaged_shards,
-                    progress.unreadable_shards,
-                    progress.missing_shards
+                    scrub_progress.damaged_shards,
+                    scrub_progress.unreadable_shards,
+                    scrub_progress.missing_shards
                 ),
                 (0, 0, 0),
                 "node {node_number}"

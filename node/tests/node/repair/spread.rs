@@ -84,7 +84,7 @@ fn shards_spread_to_unused_nodes_when_their_assigned_disks_are_full() {
             })
             .await;
         cluster.wait_until_disks_reported_full(2).await;
-        let repairs = [15, 16].map(|node_number| {
+        let repair_tasks = [15, 16].map(|node_number| {
             cluster.nodes[&node_number]
                 .node
                 .start_repair(cluster.metadata.clone())
@@ -107,11 +107,11 @@ fn shards_spread_to_unused_nodes_when_their_assigned_disks_are_full() {
         };
         for row in &rows {
             for shard_override in &row.overrides {
-                let index = shard_override.index;
+                let shard_index = shard_override.index;
                 let key = ShardKey {
                     stripe: row.id,
-                    index,
-                    digest: row.digests[index.get()],
+                    index: shard_index,
+                    digest: row.digests[shard_index.get()],
                 };
                 let node = &cluster.nodes[&shard_override.disk.0].node;
                 assert_eq!(
@@ -124,7 +124,7 @@ fn shards_spread_to_unused_nodes_when_their_assigned_disks_are_full() {
                 );
             }
         }
-        drop(repairs);
+        drop(repair_tasks);
         cluster.shut_down().await;
     });
 }
@@ -171,7 +171,7 @@ fn slot_move_completes_only_after_misplaced_shards_leave_the_new_node() {
 
         let (destination_node_number, started_at) =
             (map.node_of(shard_override.disk).unwrap().0, Instant::now());
-        let destination_repair = cluster.nodes[&destination_node_number]
+        let destination_repair_task = cluster.nodes[&destination_node_number]
             .node
             .start_repair(cluster.metadata.clone());
         let disk_store = cluster.nodes[&destination_node_number]
@@ -203,11 +203,11 @@ fn slot_move_completes_only_after_misplaced_shards_leave_the_new_node() {
             .nodes
             .iter()
             .filter(|(other_node_number, _)| **other_node_number != destination_node_number);
-        let other_repairs: Vec<_> = other_nodes
+        let other_repair_tasks: Vec<_> = other_nodes
             .map(|(_, running_node)| running_node.node.start_repair(cluster.metadata.clone()))
             .collect();
         cluster.wait_until_repaired().await;
-        drop((destination_repair, other_repairs, disk_store));
+        drop((destination_repair_task, other_repair_tasks, disk_store));
         cluster.shut_down().await;
     });
 }

@@ -24,9 +24,9 @@ async fn store_stripe(
     let shape = chunk_shape(stripe_id).unwrap();
     let shard_bytes = shape.shard_bytes(stripe_data.len());
     stripe_data.resize(shard_bytes * DATA_SHARDS, 0);
-    let mut parity = vec![0; shard_bytes * PARITY_SHARDS];
+    let mut parity_buffer = vec![0; shard_bytes * PARITY_SHARDS];
     let data_shards: Vec<&[u8]> = stripe_data.chunks(shard_bytes).collect();
-    let mut parity_shards: Vec<&mut [u8]> = parity.chunks_mut(shard_bytes).collect();
+    let mut parity_shards: Vec<&mut [u8]> = parity_buffer.chunks_mut(shard_bytes).collect();
     let (data_shards, parity_shards) = (
         data_shards.as_slice().try_into().unwrap(),
         parity_shards
@@ -37,20 +37,20 @@ async fn store_stripe(
     tenfour_erasure::best_codec()
         .encode(data_shards, parity_shards, None)
         .unwrap();
-    for (index, payload) in ShardIndex::all()
+    for (shard_index, payload) in ShardIndex::all()
         .zip(
             stripe_data
                 .chunks(shard_bytes)
-                .chain(parity.chunks(shard_bytes)),
+                .chain(parity_buffer.chunks(shard_bytes)),
         )
         .filter(|(index, _)| shape.stores_shard(*index))
         .skip(lost_shard_count)
     {
         let (block_crcs, payload_bytes) = (block_sums(payload), shard_bytes as u32);
-        let digest = shard_digest(stripe_id, index, payload_bytes, &block_crcs);
+        let digest = shard_digest(stripe_id, shard_index, payload_bytes, &block_crcs);
         let header = ShardHeader {
             stripe: stripe_id,
-            index,
+            index: shard_index,
             payload_bytes,
             epoch: Epoch(1),
             disk: DISK_ID,
@@ -115,7 +115,7 @@ fn backups_only_node_serves_restore_and_rejects_gateways() {
             );
             let endpoints = fixture.node().endpoints().to_vec();
             let unreachable_endpoint = Endpoint::Shm("/nowhere/node.sock".into());
-            let addresses = [
+            let node_addresses = [
                 ("reachable", endpoints),
                 ("unreachable", vec![unreachable_endpoint]),
             ]
@@ -124,7 +124,7 @@ fn backups_only_node_serves_restore_and_rejects_gateways() {
                 endpoints,
             });
             let (recovery_disks, connect_failures) =
-                RecoveryDisks::from_nodes(CLUSTER, cluster_key(), &addresses)
+                RecoveryDisks::from_nodes(CLUSTER, cluster_key(), &node_addresses)
                     .await
                     .unwrap();
             assert_eq!(
@@ -146,7 +146,7 @@ fn backups_only_node_serves_restore_and_rejects_gateways() {
                     .read_to_end(&mut snapshot_bytes)
                     .unwrap();
                 assert_eq!(snapshot_bytes, b"the state");
-                let used_ids = recovery_disks.used_ids();
+                let used_ids = recovery_disks.scan_used_ids();
                 assert_eq!(
                     (used_ids.highest_lease_id, used_ids.highest_backup_number),
                     (LeaseId(5), 7)

@@ -278,18 +278,18 @@ fn disks_that_fail_to_open_do_not_block_others() {
         ];
         Node::start(config.clone()).await.unwrap().shutdown().await;
         std::fs::remove_dir_all(dir.path().join("wiped")).unwrap();
-        let missing_disk = DiskConfig {
+        let missing_disk_config = DiskConfig {
             dir: dir.path().join("gone"),
             ..make_disk_config(23, "unused", false)
         };
-        let [wiped_disk, misplaced_disk] = [(20, "wiped"), (21, "empty")]
+        let [wiped_disk_config, misplaced_disk_config] = [(20, "wiped"), (21, "empty")]
             .map(|(disk_number, dir_name)| make_disk_config(disk_number, dir_name, false));
         config.disks = vec![
             good_disk_config.clone(),
-            wiped_disk,
-            misplaced_disk,
+            wiped_disk_config,
+            misplaced_disk_config,
             make_disk_config(22, "taken", false),
-            missing_disk,
+            missing_disk_config,
         ];
         config.missing_disk_timeout = Duration::ZERO;
         let node = Node::start(config.clone()).await.unwrap();
@@ -348,14 +348,14 @@ fn disks_that_fail_to_open_do_not_block_others() {
 async fn unwritable_mount_point_counts_as_missing_disk() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = test_node_config(&dir, Provider::Shm);
-    let unmounted_disk = DiskConfig {
+    let unmounted_disk_config = DiskConfig {
         id: DiskId(20),
         dir: dir.path().join("bare"),
         may_create: false,
         ..config.disks[0].clone()
     };
-    std::fs::create_dir(&unmounted_disk.dir).unwrap();
-    config.disks.push(unmounted_disk);
+    std::fs::create_dir(&unmounted_disk_config.dir).unwrap();
+    config.disks.push(unmounted_disk_config);
     config.missing_disk_timeout = Duration::ZERO;
     let open_disk = |disk_config: &DiskConfig| match disk_config.id {
         DiskId(20) => Err(std::io::ErrorKind::PermissionDenied.into()),

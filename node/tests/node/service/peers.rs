@@ -26,7 +26,7 @@ fn map_at_epoch(epoch: u64, first_shard_disk: DiskId, node_state: NodeState) -> 
         rack: "r".to_owned(),
         state: node_state,
     };
-    let disk = Disk {
+    let disk_info = Disk {
         node: NODE,
         weight: 1,
         state: DiskState::Up,
@@ -34,7 +34,7 @@ fn map_at_epoch(epoch: u64, first_shard_disk: DiskId, node_state: NodeState) -> 
     Arc::new(ClusterMap {
         epoch: Epoch(epoch),
         nodes: [(NODE, node_info)].into(),
-        disks: [(DISK_ID, disk)].into(),
+        disks: [(DISK_ID, disk_info)].into(),
         groups: vec![PlacementGroup {
             slots: std::array::from_fn(make_slot),
         }],
@@ -119,7 +119,7 @@ fn protocol_violation_closes_only_that_connection() {
         let mut good_client = fixture.connect_client(provider).await;
         for violation_index in 0..4 {
             let mut bad_client = fixture.connect_client(provider).await;
-            let empty_buffer = bad_client
+            let empty_slice = bad_client
                 .rdma_domain
                 .pool()
                 .lease(64)
@@ -140,7 +140,7 @@ fn protocol_violation_closes_only_that_connection() {
                         bad_client
                             .connection
                             .post_write(
-                                empty_buffer,
+                                empty_slice,
                                 bad_client.staging_slots[0].subrange(0, 0).unwrap(),
                                 Some(9999),
                             )
@@ -151,7 +151,7 @@ fn protocol_violation_closes_only_that_connection() {
                     bad_client
                         .connection
                         .post_write(
-                            empty_buffer,
+                            empty_slice,
                             bad_client.staging_slots[0].subrange(0, 0).unwrap(),
                             Some(1 << 20),
                         )

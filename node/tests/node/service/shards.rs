@@ -63,7 +63,7 @@ fn shard_round_trips_and_survives_restart() {
                 );
             }
             let block_bytes = CRC_BLOCK_BYTES as u32;
-            let (fetched_range, _) = client
+            let (fetched_bytes, _) = client
                 .fetch_range(
                     shard_ref(3, SHARD_BYTES_MAX),
                     7 * block_bytes,
@@ -72,7 +72,7 @@ fn shard_round_trips_and_survives_restart() {
                 .await
                 .unwrap();
             assert!(
-                fetched_range
+                fetched_bytes
                     == test_payload(3, SHARD_BYTES_MAX)
                         [7 * block_bytes as usize..10 * block_bytes as usize]
             );
@@ -303,7 +303,7 @@ fn invalid_request_returns_error_and_staging_slot_stays_usable() {
             })
         );
         // Repair is not running on this node, so the node rejects requests to reconstruct a shard.
-        let (stripe_row, index) = (Box::new(lost_stripe_row()), ShardIndex::new(2).unwrap());
+        let (stripe_row, shard_index) = (Box::new(lost_stripe_row()), ShardIndex::new(2).unwrap());
         let buffer = client.rdma_domain.pool().lease(4096).await.unwrap();
         let grant = client
             .connection
@@ -320,7 +320,7 @@ fn invalid_request_returns_error_and_staging_slot_stays_usable() {
             .send_message(&ToNode::Reconstruct {
                 request_id,
                 stripe_row: stripe_row.clone(),
-                index,
+                index: shard_index,
                 destination: shard_destination,
             })
             .await;
@@ -333,7 +333,7 @@ fn invalid_request_returns_error_and_staging_slot_stays_usable() {
             .send_message(&ToNode::Reconstruct {
                 request_id,
                 stripe_row,
-                index,
+                index: shard_index,
                 destination: too_small_destination,
             })
             .await;

@@ -77,11 +77,11 @@ fn assert_shards_after_rebuild(
             "shard {shard_number}"
         );
     }
-    let listed_shards = retry_until_rebuilt(disk_store, || disk_store.list_copies(None, 10_000))
+    let listed_copies = retry_until_rebuilt(disk_store, || disk_store.list_copies(None, 10_000))
         .unwrap()
         .copies;
     assert_eq!(
-        listed_shards
+        listed_copies
             .iter()
             .map(|copy| copy.key)
             .collect::<Vec<_>>(),

@@ -118,10 +118,10 @@ fn large_records_skip_prezeroing_and_survive_power_cuts() {
 fn failed_flush_acknowledges_nothing_and_poisons_permanently() {
     let mut fixture = DiskFixture::new();
     let poison_call_count = Arc::new(AtomicU32::new(0));
-    let callback_call_count = Arc::clone(&poison_call_count);
+    let poison_call_count_clone = Arc::clone(&poison_call_count);
     let on_poison = Arc::new(move |disk_id| {
         assert_eq!(disk_id, DISK_ID);
-        callback_call_count.fetch_add(1, Ordering::SeqCst);
+        poison_call_count_clone.fetch_add(1, Ordering::SeqCst);
     });
     let disk_store = DiskStore::create(
         fixture.disk.clone(),
@@ -292,9 +292,9 @@ fn storage_thread_panic_poisons_disk_and_fails_waiters() {
     for panicking_operation in [DiskOp::Create, DiskOp::Write, DiskOp::Read] {
         let fixture = DiskFixture::new();
         let poison_call_count = Arc::new(AtomicU32::new(0));
-        let callback_call_count = Arc::clone(&poison_call_count);
+        let poison_call_count_clone = Arc::clone(&poison_call_count);
         let on_poison = Arc::new(move |_| {
-            callback_call_count.fetch_add(1, Ordering::SeqCst);
+            poison_call_count_clone.fetch_add(1, Ordering::SeqCst);
         });
         let disk_store = DiskStore::create(
             fixture.disk.clone(),

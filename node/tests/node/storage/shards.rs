@@ -49,18 +49,18 @@ fn shards_read_back_whole_and_in_ranges_with_direct_and_buffered_io() {
                     Ok(())
                 );
                 let full_payload = test_payload(shard_number, shard_bytes);
-                for start in (0..shard_bytes).step_by(CRC_BLOCK_BYTES) {
-                    let end = (start + 2 * CRC_BLOCK_BYTES).min(shard_bytes);
+                for range_start in (0..shard_bytes).step_by(CRC_BLOCK_BYTES) {
+                    let range_end = (range_start + 2 * CRC_BLOCK_BYTES).min(shard_bytes);
                     let range_data = fetch_range(
                         disk_store,
                         shard_key(shard_number, shard_bytes),
-                        start as u32,
-                        (end - start) as u32,
+                        range_start as u32,
+                        (range_end - range_start) as u32,
                     )
                     .unwrap();
                     assert!(
-                        range_data == full_payload[start..end],
-                        "{shard_bytes} bytes from {start}"
+                        range_data == full_payload[range_start..range_end],
+                        "{shard_bytes} bytes from {range_start}"
                     );
                 }
             }

@@ -227,11 +227,11 @@ fn partial_checkpoint_is_ignored() {
             has_shards(&disk_store, (0..10).chain(30..60)),
             "journal truncated to {kept_journal_bytes} bytes; the checkpoint spans bytes {journal_bytes_before} to {journal_bytes_after}"
         );
-        let are_deleted = (10..30).all(|number| {
+        let deletions_survived = (10..30).all(|number| {
             fetch_and_check(&disk_store, number, SHARD_BYTES) == Err(ShardError::NotFound)
         });
         assert!(
-            are_deleted && disk_store.status().shards == 40,
+            deletions_survived && disk_store.status().shards == 40,
             "journal truncated to {kept_journal_bytes} bytes; the checkpoint spans bytes {journal_bytes_before} to {journal_bytes_after}"
         );
     }
@@ -271,18 +271,18 @@ fn index_stays_compatible_with_old_release_until_feature_level_is_raised() {
     let (checkpoint, segment_summaries) = read_checkpoint(&fixture.index_dir(), 30);
     assert_eq!(checkpoint[0], 1);
     for (segment_number, summary) in (0..).zip(segment_summaries) {
-        let (summary, mut creation_order) = (
+        let (summary, mut header_order) = (
             summary.unwrap_or_else(|| panic!("no summary of segment {segment_number}")),
             0,
         );
         fixture
             .disk
             .corrupt_file(&segment_file_name(segment_number), |contents| {
-                creation_order = SegmentHeader::from_bytes(contents).unwrap().order;
+                header_order = SegmentHeader::from_bytes(contents).unwrap().order;
             });
         assert_eq!(
             (summary[0], &summary[1..9]),
-            (1, &creation_order.to_le_bytes()[..]),
+            (1, &header_order.to_le_bytes()[..]),
             "segment {segment_number}"
         );
     }
@@ -341,11 +341,11 @@ fn all_headers_are_read_without_intact_generation_journal() {
         let disk_store = create_at_feature_level(&fixture, Level::NEWEST);
         store_shards(&disk_store, 0..40);
         drop(disk_store);
-        let mut old_journal = Vec::new();
+        let mut old_generation_journal = Vec::new();
         fixture
             .disk
             .corrupt_file(GENERATION_JOURNAL_FILE, |contents| {
-                old_journal.clone_from(contents);
+                old_generation_journal.clone_from(contents);
             });
         let checkpointed_index_dir = fixture.dir.path().join("checkpoint");
         copy_dir(&fixture.index_dir(), &checkpointed_index_dir);
@@ -368,7 +368,7 @@ fn all_headers_are_read_without_intact_generation_journal() {
             |contents| match journal_state {
                 "missing" => contents.clear(),
                 "damaged" => contents.iter_mut().for_each(|byte| *byte ^= 0xff),
-                "older than the checkpoint" => *contents = old_journal,
+                "older than the checkpoint" => *contents = old_generation_journal,
                 // The generation journal is a ring buffer. Simulate one that has wrapped around
                 // since the checkpoint, by erasing its oldest entries.
                 _ => contents

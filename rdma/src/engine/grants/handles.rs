@@ -45,7 +45,7 @@ impl Grant<Unsealed> {
             Ok(Some(GrantedMemory::Writable(buffer))) => Some(buffer),
             // The sender is never dropped in practice. The grant table sends the buffer when the
             // WRITE in progress ends, or when the RDMA device has invalidated the key.
-            Err(receiver) => receiver.await.ok(),
+            Err(buffer_rx) => buffer_rx.await.ok(),
             Ok(_) => None,
         };
         if let Some(data) = buffer
@@ -178,9 +178,9 @@ pub(crate) fn grant_gpu_memory(
     ttl: Duration,
     allocate_key: impl FnOnce(u64, u32, AccessRight) -> Result<GrantKeySource, GrantError>,
 ) -> Result<DeviceGrant, GrantError> {
-    let (start, range_bytes) = checked_start_and_length(range, region.bytes())?;
-    let address = ADDRESS_BASE + region.adopted_memory().offset() as u64 + start;
-    let key = allocate_key(address, range_bytes, access)?;
+    let (start_offset, range_bytes) = checked_start_and_length(range, region.bytes())?;
+    let address = ADDRESS_BASE + region.adopted_memory().offset() as u64 + start_offset;
+    let key_source = allocate_key(address, range_bytes, access)?;
     let insert_result = table.insert(
         GrantedMemory::Gpu {
             _keepalive: region.keepalive(),
@@ -188,7 +188,7 @@ pub(crate) fn grant_gpu_memory(
         address,
         range_bytes,
         ttl,
-        key,
+        key_source,
     );
     let handle = insert_result.map_err(|(error, _)| error)?;
     Ok(DeviceGrant { handle })
@@ -203,15 +203,15 @@ pub(crate) fn grant_write(
     allocate_key: impl FnOnce(u64, u32, AccessRight) -> Result<GrantKeySource, GrantError>,
 ) -> Result<Grant<Unsealed>, WriteGrantError> {
     let grant_params_result =
-        checked_start_and_length(&range, buffer.len()).and_then(|(start, range_bytes)| {
-            let address = ADDRESS_BASE + buffer.pool_offset() as u64 + start;
+        checked_start_and_length(&range, buffer.len()).and_then(|(start_offset, range_bytes)| {
+            let address = ADDRESS_BASE + buffer.pool_offset() as u64 + start_offset;
             Ok((
                 address,
                 range_bytes,
                 allocate_key(address, range_bytes, AccessRight::Write)?,
             ))
         });
-    let (address, range_bytes, key) = match grant_params_result {
+    let (address, range_bytes, key_source) = match grant_params_result {
         Ok(grant_params) => grant_params,
         Err(error) => return Err(WriteGrantError { error, buffer }),
     };
@@ -220,7 +220,7 @@ pub(crate) fn grant_write(
         address,
         range_bytes,
         ttl,
-        key,
+        key_source,
     ) {
         Ok(handle) => Ok(Grant {
             handle,
@@ -243,13 +243,13 @@ pub(crate) fn grant_read(
     let (_, range_bytes) = checked_start_and_length(&range, source.len())?;
     let source = source.slice(range).ok_or(GrantError::OutOfRange)?;
     let address = ADDRESS_BASE + source.pool_offset() as u64;
-    let key = allocate_key(address, range_bytes, AccessRight::Read)?;
+    let key_source = allocate_key(address, range_bytes, AccessRight::Read)?;
     let insert_result = table.insert(
         GrantedMemory::Readable(source),
         address,
         range_bytes,
         ttl,
-        key,
+        key_source,
     );
     let handle = insert_result.map_err(|(error, _)| error)?;
     Ok(ReadGrant { handle })
@@ -257,7 +257,7 @@ pub(crate) fn grant_read(
 
 /// The `allocate_key` function for the transports that check accesses in software (`shm` and
 /// `tcp`).
-pub(crate) fn random_key(
+pub(crate) fn random_key_source(
     _address: u64,
     _bytes: u32,
     _access: AccessRight,

@@ -28,7 +28,7 @@ pub(super) struct DcDestination {
 /// An owned `ibv_ah`.
 pub(super) struct AddressHandle {
     handle: NonNull<ibv_ah>,
-    _domain: Arc<ProtectionDomain>,
+    _protection_domain: Arc<ProtectionDomain>,
 }
 
 // SAFETY: libibverbs is thread-safe, and the address never changes.
@@ -39,16 +39,16 @@ unsafe impl Sync for AddressHandle {}
 impl AddressHandle {
     /// Creates an address handle. May block on address resolution.
     pub(super) fn create(
-        domain: &Arc<ProtectionDomain>,
+        protection_domain: &Arc<ProtectionDomain>,
         mut attributes: ibv_ah_attr,
     ) -> io::Result<Self> {
         // SAFETY: the domain is live, and `attributes` is valid for the call. The library copies
         // it.
-        let handle = unsafe { ibv_create_ah(domain.as_ptr(), &raw mut attributes) };
+        let handle = unsafe { ibv_create_ah(protection_domain.as_ptr(), &raw mut attributes) };
         let handle = NonNull::new(handle).ok_or_else(io::Error::last_os_error)?;
         Ok(Self {
             handle,
-            _domain: domain.clone(),
+            _protection_domain: protection_domain.clone(),
         })
     }
 

@@ -8,7 +8,7 @@
 //! Invariant: while an initiator is not leased, `post` fails and the device moves no data for that
 //! initiator.
 
-use super::super::cm::{RNR_RETRIES, TRANSPORT_RETRIES, ack_timeout_exponent};
+use super::super::cm::{RNR_RETRY_COUNT, TRANSPORT_RETRY_COUNT, ack_timeout_exponent};
 use super::super::context::Context;
 use super::super::ffi::{CompletionQueue, ProtectionDomain};
 use super::super::queue_pair::{WorkRequest, WorkRequestKind, enter_error_state};
@@ -62,7 +62,7 @@ impl InitiatorQueuePair {
     /// Creates an initiator for up to `max_requests` outstanding requests.
     pub(super) fn create(
         context: Context,
-        domain: &ProtectionDomain,
+        protection_domain: &ProtectionDomain,
         completion_queue: &CompletionQueue,
         max_requests: u32,
     ) -> Result<Self, ForeignError> {
@@ -73,7 +73,7 @@ impl InitiatorQueuePair {
             .map_err(ForeignError::Device)?
             .max_qp_init_rd_atom;
         let handles = mlx5
-            .create_dc_initiator(context, domain, completion_queue, max_requests)
+            .create_dc_initiator(context, protection_domain, completion_queue, max_requests)
             .map_err(|error| match error.kind() {
                 // Devices and kernels without DC support return these errors.
                 io::ErrorKind::Unsupported | io::ErrorKind::InvalidInput => {
@@ -145,8 +145,8 @@ impl InitiatorQueuePair {
             .or_else(|_| modify(&mut attributes, attribute_mask))?;
         attributes.qp_state = state::IBV_QPS_RTS;
         attributes.timeout = ack_timeout_exponent();
-        attributes.retry_cnt = TRANSPORT_RETRIES;
-        attributes.rnr_retry = RNR_RETRIES;
+        attributes.retry_cnt = TRANSPORT_RETRY_COUNT;
+        attributes.rnr_retry = RNR_RETRY_COUNT;
         attributes.max_rd_atomic = self.max_outstanding_reads;
         let attribute_mask = mask::IBV_QP_STATE
             | mask::IBV_QP_SQ_PSN
@@ -241,14 +241,14 @@ impl InitiatorQueuePair {
         attributes.qp_state = state::IBV_QPS_RESET;
         let attribute_mask = mask::IBV_QP_STATE.0 as i32;
         // SAFETY: a live queue pair and a structure of the right type.
-        let result = check_return_code(unsafe {
+        let reset_result = check_return_code(unsafe {
             ibv_modify_qp(
                 initiator_state.handles.pair.as_ptr(),
                 &raw mut attributes,
                 attribute_mask,
             )
         });
-        if result.is_ok() {
+        if reset_result.is_ok() {
             initiator_state.phase = Phase::Reset;
             return true;
         }

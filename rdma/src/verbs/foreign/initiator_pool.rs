@@ -38,7 +38,7 @@ pub(super) struct InitiatorPool {
 pub(super) struct Initiator {
     pub(super) queue_pair: InitiatorQueuePair,
     pub(super) completion_queue: CompletionQueue,
-    pub(super) _domain: Arc<ProtectionDomain>,
+    pub(super) _protection_domain: Arc<ProtectionDomain>,
     /// Id of the `Link` of each transfer that leases this initiator. The completion channel also
     /// tags the events of this initiator's completion queue with this id.
     pub(super) number: usize,

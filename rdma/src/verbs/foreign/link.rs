@@ -12,7 +12,7 @@ use super::super::ffi::{Access, MemoryRegion, ProtectionDomain};
 use super::super::queue_pair::{LocalBuffer, WorkRequest, WorkRequestKind};
 use super::ForeignDomainState;
 use super::port::Gid;
-use super::queue_pair::{RECEIVES_MAX, SENDS_MAX};
+use super::queue_pair::{OUTSTANDING_RECEIVES_MAX, OUTSTANDING_SENDS_MAX};
 use super::transport::Transport;
 use crate::engine::grants::ADDRESS_BASE;
 use crate::foreign::{ForeignError, QueuePairAddress, ReceivedImmediate, RemoteAddress};
@@ -101,7 +101,7 @@ impl Link {
         Self {
             link_id,
             state: Mutex::new(state),
-            send_queue_permits: Semaphore::new(SENDS_MAX as usize),
+            send_queue_permits: Semaphore::new(OUTSTANDING_SENDS_MAX as usize),
             immediate_notify: Notify::new(),
             local_gid,
             psn: rand::random_range(1..1 << 24),
@@ -217,7 +217,7 @@ impl Link {
             key: self.domain_state.pool_region.local_key(),
         };
         let (address, key) = (remote_address.address, remote_address.key);
-        let work_kind = match &memory {
+        let work_request_kind = match &memory {
             OperationMemory::Buffer(_) => WorkRequestKind::Read {
                 local: local_buffer,
                 address,
@@ -239,15 +239,15 @@ impl Link {
         let request = WorkRequest {
             id: request_id,
             signalled: true,
-            kind: work_kind,
+            kind: work_request_kind,
         };
         if self.domain_state.is_software && request.bytes() > BLOCKING_POST_THRESHOLD_BYTES {
             let is_write = matches!(request.kind, WorkRequestKind::Write { .. });
-            let mut close_on_cancel = CloseOnCancelGuard(is_write.then_some(&**self));
+            let mut close_on_cancel_guard = CloseOnCancelGuard(is_write.then_some(&**self));
             let link = self.clone();
             let post_result =
                 tokio::task::spawn_blocking(move || link.post_to_device(request)).await;
-            close_on_cancel.0 = None;
+            close_on_cancel_guard.0 = None;
             return post_result.unwrap_or(Err(OperationError::Flushed));
         }
         self.post_to_device(request)
@@ -284,7 +284,9 @@ impl Link {
         if state.error.is_some() {
             return Err(OperationError::Flushed);
         }
-        if state.posted_receive_count + state.received_immediates.len() as u32 >= RECEIVES_MAX {
+        if state.posted_receive_count + state.received_immediates.len() as u32
+            >= OUTSTANDING_RECEIVES_MAX
+        {
             return Err(OperationError::ReceiverNotReady);
         }
         self.transport
@@ -396,9 +398,9 @@ impl Link {
         };
         self.send_queue_permits.close();
         self.immediate_notify.notify_waiters();
-        let is_stopped = self.transport.stop(is_idle);
+        let is_device_access_stopped = self.transport.stop(is_idle);
         for (request_id, (memory, result_sender)) in pending_operations {
-            if !is_stopped {
+            if !is_device_access_stopped {
                 std::mem::forget(memory);
             }
             let is_failed_operation =

@@ -51,7 +51,7 @@ type SetDcAddressFn = unsafe extern "C" fn(*mut Mlx5QueuePairEx, *mut ibv_ah, u3
 #[repr(C)]
 pub(super) struct Mlx5QueuePairEx {
     comp_mask: u64,
-    set_address: Option<SetDcAddressFn>,
+    set_dc_address_fn: Option<SetDcAddressFn>,
 }
 
 impl Mlx5QueuePairEx {
@@ -66,10 +66,10 @@ impl Mlx5QueuePairEx {
         target_number: u32,
         access_key: u64,
     ) {
-        // SAFETY: guaranteed by the caller. `query_handles` has checked that `set_address` is not
+        // SAFETY: guaranteed by the caller. `query_handles` has checked that `set_dc_address_fn` is not
         // null.
         unsafe {
-            if let Some(set_address) = (*this.as_ptr()).set_address {
+            if let Some(set_address) = (*this.as_ptr()).set_dc_address_fn {
                 set_address(this.as_ptr(), address_handle, target_number, access_key);
             }
         }
@@ -139,13 +139,15 @@ impl Mlx5Library {
             symbol.ok_or_else(|| Mlx5Error::MissingSymbol(name.to_string_lossy().into_owned()))
         };
         let is_supported = resolve_symbol(c"mlx5dv_is_supported")?;
-        let create_qp = resolve_symbol(c"mlx5dv_create_qp")?;
+        let create_queue_pair = resolve_symbol(c"mlx5dv_create_qp")?;
         let to_mlx5_qp_ex = resolve_symbol(c"mlx5dv_qp_ex_from_ibv_qp_ex")?;
         // SAFETY: functions of these types, as mlx5dv.h declares them.
         Ok(unsafe {
             Self {
                 is_supported: transmute::<NonNull<c_void>, IsSupportedFn>(is_supported),
-                create_queue_pair: transmute::<NonNull<c_void>, CreateQueuePairFn>(create_qp),
+                create_queue_pair: transmute::<NonNull<c_void>, CreateQueuePairFn>(
+                    create_queue_pair,
+                ),
                 to_mlx5_qp_ex: transmute::<NonNull<c_void>, ToMlx5QueuePairExFn>(to_mlx5_qp_ex),
             }
         })
@@ -156,7 +158,7 @@ impl Mlx5Library {
     pub(super) fn create_dc_initiator(
         &self,
         context: Context,
-        domain: &ProtectionDomain,
+        protection_domain: &ProtectionDomain,
         completion_queue: &CompletionQueue,
         max_requests: u32,
     ) -> io::Result<QueuePairHandles> {
@@ -169,7 +171,7 @@ impl Mlx5Library {
         attributes.qp_type = ibv_qp_type::IBV_QPT_DRIVER;
         attributes.comp_mask =
             (mask::IBV_QP_INIT_ATTR_PD | mask::IBV_QP_INIT_ATTR_SEND_OPS_FLAGS).0;
-        attributes.pd = domain.as_ptr();
+        attributes.pd = protection_domain.as_ptr();
         attributes.send_ops_flags = u64::from(
             (operations::IBV_QP_EX_WITH_RDMA_WRITE | operations::IBV_QP_EX_WITH_RDMA_READ).0,
         );
@@ -209,7 +211,7 @@ impl Mlx5Library {
             let qp_ex = NonNull::new(ibv_qp_to_qp_ex(qp.as_ptr()))?;
             let mlx5_qp_ex = NonNull::new((self.to_mlx5_qp_ex)(qp_ex.as_ptr()))?;
             (*mlx5_qp_ex.as_ptr())
-                .set_address
+                .set_dc_address_fn
                 .map(|_| QueuePairHandles {
                     pair: qp,
                     qp_ex,
@@ -234,6 +236,6 @@ mod tests {
             24
         );
         assert_eq!(offset_of!(Mlx5InitAttributes, send_ops_flags), 32);
-        assert_eq!(offset_of!(Mlx5QueuePairEx, set_address), 8);
+        assert_eq!(offset_of!(Mlx5QueuePairEx, set_dc_address_fn), 8);
     }
 }

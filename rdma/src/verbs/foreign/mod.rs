@@ -47,7 +47,7 @@ use initiator_pool::{Initiator, InitiatorPool};
 use link::{Link, OperationMemory, ResultSender};
 use parking_lot::{Mutex, RwLock};
 use port::{Gid, Port};
-use queue_pair::{ManualQueuePair, RECEIVES_MAX, SENDS_MAX};
+use queue_pair::{ManualQueuePair, OUTSTANDING_RECEIVES_MAX, OUTSTANDING_SENDS_MAX};
 use std::collections::HashMap;
 use std::fmt;
 use std::io;
@@ -159,7 +159,7 @@ impl ForeignDomain {
     /// same address family as `peer_gid`. Must be called within a tokio runtime.
     pub fn create_queue_pair(
         &self,
-        access: PeerAccess,
+        peer_access: PeerAccess,
         peer_gid: Option<&[u8; 16]>,
     ) -> Result<ForeignPair, ForeignError> {
         let domain_state = &self.0;
@@ -172,7 +172,7 @@ impl ForeignDomain {
                 .port
                 .select_source_gid(peer_gid)
                 .ok_or(io::ErrorKind::AddrNotAvailable)?;
-            let protection_domain = match access {
+            let protection_domain = match peer_access {
                 PeerAccess::WriteOnly => {
                     Arc::new(ProtectionDomain::allocate(&domain_state.device)?)
                 }
@@ -180,7 +180,7 @@ impl ForeignDomain {
             };
             let completion_queue = CompletionQueue::create(
                 *domain_state.device,
-                SENDS_MAX + RECEIVES_MAX,
+                OUTSTANDING_SENDS_MAX + OUTSTANDING_RECEIVES_MAX,
                 &domain_state.completion_channel,
                 link_id,
                 0,
@@ -190,7 +190,7 @@ impl ForeignDomain {
                 &protection_domain,
                 &completion_queue,
                 &domain_state.port,
-                access,
+                peer_access,
             )?;
             io::Result::Ok(domain_state.add_link(
                 link_id,
@@ -222,7 +222,7 @@ impl ForeignDomain {
         let permit = permit.ok().and_then(Result::ok);
         let permit = permit.ok_or_else(|| ForeignError::Device(io::ErrorKind::TimedOut.into()))?;
         // May block while the kernel resolves the target's address.
-        let task = tokio::task::spawn_blocking(move || {
+        let lease_task = tokio::task::spawn_blocking(move || {
             let local_gid = domain_state
                 .port
                 .select_source_gid(target.gid.as_ref())
@@ -250,7 +250,7 @@ impl ForeignDomain {
                 local_gid,
             ))
         });
-        task.await.map_err(|_| ForeignError::State)?
+        lease_task.await.map_err(|_| ForeignError::State)?
     }
 }
 
@@ -281,9 +281,9 @@ fn find_device(config: &ForeignConfig) -> io::Result<(OpenDevice, Port)> {
         let message = "no RDMA device on this machine has an active port with an address";
         return Err(io::Error::other(message));
     };
-    let not_found_error = |reason: &str| {
+    let not_found_error = |reason_suffix: &str| {
         io::Error::other(format!(
-            "no active RDMA device has the address {address}{reason}"
+            "no active RDMA device has the address {address}{reason_suffix}"
         ))
     };
     let (context, port_number) =
@@ -342,7 +342,7 @@ impl ForeignDomainState {
         let link_id = self.next_link_id.fetch_add(1, Ordering::Relaxed);
         let completion_queue = CompletionQueue::create(
             *self.device,
-            SENDS_MAX,
+            OUTSTANDING_SENDS_MAX,
             &self.completion_channel,
             link_id,
             0,
@@ -352,12 +352,12 @@ impl ForeignDomainState {
             *self.device,
             &self.protection_domain,
             &completion_queue,
-            SENDS_MAX,
+            OUTSTANDING_SENDS_MAX,
         )?;
         Ok(Initiator {
             queue_pair,
             completion_queue,
-            _domain: self.protection_domain.clone(),
+            _protection_domain: self.protection_domain.clone(),
             number: link_id,
         })
     }
@@ -432,8 +432,8 @@ impl ForeignPair {
     pub async fn connect(&self, peer: QueuePairAddress) -> Result<(), ForeignError> {
         let link = self.link().clone();
         // May block while the kernel resolves the peer's address.
-        let task = tokio::task::spawn_blocking(move || link.connect(&peer));
-        task.await.map_err(|_| ForeignError::State)?
+        let connect_task = tokio::task::spawn_blocking(move || link.connect(&peer));
+        connect_task.await.map_err(|_| ForeignError::State)?
     }
 
     /// Posts a READ of `bytes` bytes from the peer's memory into the start of a buffer.

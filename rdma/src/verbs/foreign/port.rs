@@ -18,7 +18,7 @@ use std::net::IpAddr;
 use std::path::Path;
 
 /// Maximum number of GID table entries scanned per port.
-const GIDS_MAX: i32 = 256;
+const GID_TABLE_ENTRIES_MAX: i32 = 256;
 /// `IBV_LINK_LAYER_ETHERNET`.
 const LINK_LAYER_ETHERNET: u8 = 2;
 
@@ -109,7 +109,7 @@ impl Port {
 
     /// Selects the source GID for `peer_gid`, which is `None` if the peer is not known yet.
     pub(super) fn select_source_gid(&self, peer_gid: Option<&[u8; 16]>) -> Option<Gid> {
-        choose_gid(
+        select_gid_from_table(
             &self.gids,
             self.preferred_gid.as_ref(),
             peer_gid.filter(|gid| **gid != [0; 16]),
@@ -117,7 +117,7 @@ impl Port {
     }
 }
 
-fn choose_gid(
+fn select_gid_from_table(
     gids: &[Gid],
     preferred_gid: Option<&[u8; 16]>,
     peer_gid: Option<&[u8; 16]>,
@@ -127,13 +127,13 @@ fn choose_gid(
     let find_in_same_family = |reference_gid: &[u8; 16]| {
         let (family, prefer_roce_v2) = (
             AddressFamily::from_gid(reference_gid),
-            AddressFamily::from_gid(reference_gid) != AddressFamily::LinkLocal,
+            AddressFamily::from_gid(reference_gid) != AddressFamily::LinkLocalIpv6,
         );
-        let same_version_gid = find_first(&|candidate| {
+        let preferred_version_gid = find_first(&|candidate| {
             AddressFamily::from_gid(&candidate.bytes) == family
                 && candidate.is_roce_v2 == prefer_roce_v2
         });
-        same_version_gid.or_else(|| {
+        preferred_version_gid.or_else(|| {
             find_first(&|candidate| AddressFamily::from_gid(&candidate.bytes) == family)
         })
     };
@@ -159,16 +159,16 @@ fn choose_gid(
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum AddressFamily {
     Ipv4,
-    LinkLocal,
-    Global,
+    LinkLocalIpv6,
+    GlobalIpv6,
 }
 
 impl AddressFamily {
     fn from_gid(gid: &[u8; 16]) -> Self {
         match gid {
             [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff, ..] => Self::Ipv4,
-            [0xfe, second_byte, ..] if second_byte & 0xc0 == 0x80 => Self::LinkLocal,
-            _ => Self::Global,
+            [0xfe, second_byte, ..] if second_byte & 0xc0 == 0x80 => Self::LinkLocalIpv6,
+            _ => Self::GlobalIpv6,
         }
     }
 }
@@ -201,7 +201,7 @@ fn read_gid_table(context: Context, port_number: u8, entry_count: i32) -> Vec<Gi
         .join(context.name())
         .join(format!("ports/{port_number}/gid_attrs/types"));
     let mut gids = Vec::new();
-    for index in 0..entry_count.min(GIDS_MAX) {
+    for index in 0..entry_count.min(GID_TABLE_ENTRIES_MAX) {
         let mut gid = ibv_gid { raw: [0; 16] };
         // SAFETY: an open context, and space for one GID.
         if check_return_code(unsafe {
@@ -258,7 +258,7 @@ mod tests {
                 preferred_address.map(parse_gid),
                 peer_address.map(parse_gid),
             );
-            choose_gid(&gids, preferred_gid.as_ref(), peer_gid.as_ref())
+            select_gid_from_table(&gids, preferred_gid.as_ref(), peer_gid.as_ref())
                 .unwrap()
                 .index
         };
@@ -274,7 +274,10 @@ mod tests {
             3,
             "an address that matches no GID (as on InfiniBand) must select the default GID"
         );
-        assert_eq!(choose_gid(&gids[..1], None, None).unwrap().index, 0);
-        assert_eq!(choose_gid(&[], None, None), None);
+        assert_eq!(
+            select_gid_from_table(&gids[..1], None, None).unwrap().index,
+            0
+        );
+        assert_eq!(select_gid_from_table(&[], None, None), None);
     }
 }

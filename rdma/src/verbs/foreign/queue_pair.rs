@@ -9,7 +9,7 @@
 //! Invariant: the queue pair is destroyed exactly once, before its completion queue and protection
 //! domain. An `RwLock` ensures that no thread is posting to it at that time.
 
-use super::super::cm::{RNR_RETRIES, TRANSPORT_RETRIES, ack_timeout_exponent};
+use super::super::cm::{RNR_RETRY_COUNT, TRANSPORT_RETRY_COUNT, ack_timeout_exponent};
 use super::super::ffi::{CompletionQueue, ProtectionDomain};
 use super::super::queue_pair::{WorkRequest, enter_error_state, post_work_requests};
 use super::super::return_code::check_return_code;
@@ -27,8 +27,8 @@ use std::ptr::{NonNull, null_mut};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Maximum number of outstanding requests (READs and WRITEs) on the send queue.
-pub(super) const SENDS_MAX: u32 = 16;
-pub(super) const RECEIVES_MAX: u32 = 4;
+pub(super) const OUTSTANDING_SENDS_MAX: u32 = 16;
+pub(super) const OUTSTANDING_RECEIVES_MAX: u32 = 4;
 /// How long the peer waits before it retries after a receiver-not-ready (RNR) NAK. The value is a
 /// `min_rnr_timer` code, in which 12 means 0.64 ms.
 const RNR_TIMER_CODE: u8 = 12;
@@ -55,14 +55,14 @@ impl ManualQueuePair {
         protection_domain: &ProtectionDomain,
         completion_queue: &CompletionQueue,
         port: &Port,
-        remote_access: PeerAccess,
+        peer_access: PeerAccess,
     ) -> io::Result<Self> {
         // SAFETY: a plain struct of integers and pointers, for which all zeros is valid.
         let mut attributes = unsafe { zeroed::<ibv_qp_init_attr>() };
         attributes.send_cq = completion_queue.as_ptr();
         attributes.recv_cq = completion_queue.as_ptr();
-        attributes.cap.max_send_wr = SENDS_MAX;
-        attributes.cap.max_recv_wr = RECEIVES_MAX;
+        attributes.cap.max_send_wr = OUTSTANDING_SENDS_MAX;
+        attributes.cap.max_recv_wr = OUTSTANDING_RECEIVES_MAX;
         attributes.cap.max_send_sge = 1;
         attributes.cap.max_recv_sge = 1;
         attributes.qp_type = ibv_qp_type::IBV_QPT_RC;
@@ -80,7 +80,7 @@ impl ManualQueuePair {
         let mut attributes = unsafe { zeroed::<ibv_qp_attr>() };
         attributes.qp_state = state::IBV_QPS_INIT;
         attributes.port_num = port.number;
-        attributes.qp_access_flags = match remote_access {
+        attributes.qp_access_flags = match peer_access {
             PeerAccess::None => 0,
             PeerAccess::WriteOnly => access::IBV_ACCESS_REMOTE_WRITE.0,
             PeerAccess::ReadWrite => {
@@ -91,7 +91,7 @@ impl ManualQueuePair {
             | mask::IBV_QP_PKEY_INDEX
             | mask::IBV_QP_PORT
             | mask::IBV_QP_ACCESS_FLAGS;
-        queue_pair.modify(&mut attributes, attribute_mask)?;
+        queue_pair.modify_attributes(&mut attributes, attribute_mask)?;
         Ok(queue_pair)
     }
 
@@ -135,14 +135,14 @@ impl ManualQueuePair {
             | mask::IBV_QP_RQ_PSN
             | mask::IBV_QP_MAX_DEST_RD_ATOMIC
             | mask::IBV_QP_MIN_RNR_TIMER;
-        self.modify(&mut attributes, attribute_mask)?;
+        self.modify_attributes(&mut attributes, attribute_mask)?;
         // SAFETY: as above.
         let mut attributes = unsafe { zeroed::<ibv_qp_attr>() };
         attributes.qp_state = state::IBV_QPS_RTS;
         attributes.sq_psn = initial_psn;
         attributes.timeout = ack_timeout_exponent();
-        attributes.retry_cnt = TRANSPORT_RETRIES;
-        attributes.rnr_retry = RNR_RETRIES;
+        attributes.retry_cnt = TRANSPORT_RETRY_COUNT;
+        attributes.rnr_retry = RNR_RETRY_COUNT;
         attributes.max_rd_atomic = 1;
         let attribute_mask = mask::IBV_QP_STATE
             | mask::IBV_QP_SQ_PSN
@@ -150,10 +150,14 @@ impl ManualQueuePair {
             | mask::IBV_QP_RETRY_CNT
             | mask::IBV_QP_RNR_RETRY
             | mask::IBV_QP_MAX_QP_RD_ATOMIC;
-        self.modify(&mut attributes, attribute_mask)
+        self.modify_attributes(&mut attributes, attribute_mask)
     }
 
-    fn modify(&self, attributes: &mut ibv_qp_attr, attribute_mask: mask) -> io::Result<()> {
+    fn modify_attributes(
+        &self,
+        attributes: &mut ibv_qp_attr,
+        attribute_mask: mask,
+    ) -> io::Result<()> {
         let handle = self.handle.read();
         let handle = handle.as_ref().ok_or(io::ErrorKind::NotConnected)?;
         // SAFETY: a live queue pair and a structure of the right type.

@@ -41,7 +41,7 @@ pub(super) struct GrantResources {
 /// A memory window whose remote key is being invalidated. Dropping this value deallocates the
 /// window and then runs the revocation callback. To reuse the window instead, call `finish`.
 pub(super) struct ClosingWindow {
-    grant: Option<GrantResources>,
+    grant_resources: Option<GrantResources>,
     on_revoked: Option<RevocationCallback>,
     pub(super) key: u32,
 }
@@ -50,8 +50,8 @@ impl ClosingWindow {
     /// Returns the window to the connection's free list, and runs the revocation callback. Call
     /// this only after the device has invalidated the window's key.
     pub(super) fn finish(mut self, link: &VerbsLink) {
-        if let Some(mut grant) = self.grant.take()
-            && let Some(free_window) = grant
+        if let Some(mut grant_resources) = self.grant_resources.take()
+            && let Some(free_window) = grant_resources
                 .binding
                 .take()
                 .and_then(|binding| binding.take_for_reuse())
@@ -63,7 +63,7 @@ impl ClosingWindow {
 
 impl Drop for ClosingWindow {
     fn drop(&mut self) {
-        drop(self.grant.take());
+        drop(self.grant_resources.take());
         if let Some(on_revoked) = self.on_revoked.take() {
             on_revoked();
         }
@@ -83,7 +83,7 @@ impl DevicePermission for GrantResources {
             revoked_flag.store(true, Ordering::Release);
         });
         let closing_window = ClosingWindow {
-            grant: Some(*self),
+            grant_resources: Some(*self),
             on_revoked: Some(on_revoked),
             key: rkey.unwrap_or(0),
         };

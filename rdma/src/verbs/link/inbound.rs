@@ -53,7 +53,7 @@ fn charge_peer_credit(state: &mut State) -> Option<()> {
 
 impl VerbsLink {
     /// Must be called before the connection is established.
-    pub(in crate::verbs) fn post_receives(&self) -> io::Result<()> {
+    pub(in crate::verbs) fn post_all_receives(&self) -> io::Result<()> {
         let mut state = self.state.lock();
         for slot_index in 0..RECEIVE_SLOT_COUNT {
             self.post_receive(&mut state, slot_index)?;
@@ -148,16 +148,18 @@ impl VerbsLink {
             Kind::Bye(bye) => ParsedReceive::Bye(bye),
             Kind::Fragment { is_last } => {
                 charge_peer_credit(state)?;
-                if state.partial_message.len() + payload.len() > self.pair.message_bytes_max() {
+                if state.partial_incoming_message.len() + payload.len()
+                    > self.pair.message_bytes_max()
+                {
                     return None;
                 }
-                if is_last && state.partial_message.is_empty() {
+                if is_last && state.partial_incoming_message.is_empty() {
                     ParsedReceive::Complete(Received::Message(Bytes::copy_from_slice(payload)))
                 } else {
-                    state.partial_message.extend_from_slice(payload);
+                    state.partial_incoming_message.extend_from_slice(payload);
                     match is_last {
                         true => ParsedReceive::Complete(Received::Message(
-                            std::mem::take(&mut state.partial_message).into(),
+                            std::mem::take(&mut state.partial_incoming_message).into(),
                         )),
                         false => ParsedReceive::NonFinalFragment,
                     }

@@ -30,7 +30,7 @@ const BYE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long teardown waits for the device to flush the queue pair's outstanding requests.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// During teardown, the completion queue is polled at this interval if no notification arrives.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const TEARDOWN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl VerbsLink {
     /// Spawns the connection's task, which runs until the connection is torn down.
@@ -79,11 +79,11 @@ impl VerbsLink {
     /// Handles a disconnect event from the connection manager. Polls completions first, since they
     /// may reveal a more precise reason for the disconnect.
     fn on_disconnected(&self) {
-        self.cq_reservation.queue.poll_all();
+        self.cq_reservation.shared_queue.poll_all();
         if self.pair.error().is_some() {
             return;
         }
-        if self.device_qp.is_in_error() {
+        if self.device_qp.is_in_error_state() {
             self.fail(
                 ConnectionError::Rejected(OperationError::RemoteAccess),
                 OperationError::Flushed,
@@ -140,7 +140,7 @@ impl VerbsLink {
             )
         };
         for posted_request in &posted_requests {
-            if let PostedRequestKind::Bind(binding) = &posted_request.kind {
+            if let PostedRequestKind::BindWindow(binding) = &posted_request.kind {
                 binding.mark_completed();
             }
         }
@@ -224,12 +224,12 @@ async fn tear_down(link: &Arc<VerbsLink>) {
 /// depend on any other task.
 async fn poll_until(link: &VerbsLink, condition: impl Fn() -> bool) {
     loop {
-        link.cq_reservation.queue.poll_all();
+        link.cq_reservation.shared_queue.poll_all();
         if condition() {
             return;
         }
         // On timeout, poll again.
-        let _ = timeout(POLL_INTERVAL, link.task_notify.notified()).await;
+        let _ = timeout(TEARDOWN_POLL_INTERVAL, link.task_notify.notified()).await;
     }
 }
 

@@ -95,14 +95,14 @@ impl VerbsLink {
             && state.posted_requests.len() - state.posted_data_request_count < CONTROL_REQUESTS_MAX
             && let Some(control_request) = state.control_queue.pop_front()
         {
-            let (posted_kind, work_kind) = match control_request {
+            let (posted_request_kind, work_request_kind) = match control_request {
                 ControlRequest::BindWindow(binding) => (
-                    PostedRequestKind::Bind(binding.clone()),
-                    WorkRequestKind::Bind(binding),
+                    PostedRequestKind::BindWindow(binding.clone()),
+                    WorkRequestKind::BindWindow(binding),
                 ),
                 ControlRequest::InvalidateWindow(window) => {
-                    let work_kind = WorkRequestKind::Invalidate { key: window.key };
-                    (PostedRequestKind::Unbind(window), work_kind)
+                    let work_request_kind = WorkRequestKind::Invalidate { key: window.key };
+                    (PostedRequestKind::Unbind(window), work_request_kind)
                 }
                 ControlRequest::ReturnCredits => {
                     state.is_credit_return_queued = false;
@@ -158,9 +158,9 @@ impl VerbsLink {
                 operation_sequence: 0,
                 send_slot: None,
                 signalled: true,
-                kind: posted_kind,
+                kind: posted_request_kind,
             };
-            self.push_request(state, chain, posted_request, work_kind);
+            self.record_and_append_request(state, chain, posted_request, work_request_kind);
         }
         state.credit_wait_started_at = state
             .credit_wait_started_at
@@ -198,7 +198,7 @@ impl VerbsLink {
             }
             return Err(queued_request);
         }
-        let (send_slot, work_kind) = match &queued_request.data {
+        let (send_slot, work_request_kind) = match &queued_request.data {
             DataRequest::Write {
                 local,
                 remote,
@@ -261,16 +261,16 @@ impl VerbsLink {
             signalled: queued_request.signalled,
             kind: PostedRequestKind::Data,
         };
-        self.push_request(state, chain, posted_request, work_kind);
+        self.record_and_append_request(state, chain, posted_request, work_request_kind);
         Ok(())
     }
 
-    fn push_request(
+    fn record_and_append_request(
         &self,
         state: &mut State,
         chain: &mut Vec<WorkRequest>,
         posted_request: PostedRequest,
-        work_kind: WorkRequestKind,
+        work_request_kind: WorkRequestKind,
     ) {
         let request_number =
             state.oldest_posted_request_number + state.posted_requests.len() as u64;
@@ -283,7 +283,7 @@ impl VerbsLink {
         chain.push(WorkRequest {
             id: work_request_id,
             signalled,
-            kind: work_kind,
+            kind: work_request_kind,
         });
     }
 

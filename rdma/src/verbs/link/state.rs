@@ -51,7 +51,7 @@ pub(super) struct State {
     pub(super) credit_wait_started_at: Option<Instant>,
     /// Number of receives posted to the device.
     pub(super) posted_receive_count: usize,
-    pub(super) partial_message: Vec<u8>,
+    pub(super) partial_incoming_message: Vec<u8>,
     pub(super) bye_state: ByeState,
     /// Failed operations. The device may still access their memory, so they are held until the
     /// queue pair is destroyed.
@@ -115,7 +115,7 @@ pub(super) struct PostedRequest {
 
 pub(super) enum PostedRequestKind {
     Data,
-    Bind(Arc<WindowBinding>),
+    BindWindow(Arc<WindowBinding>),
     Unbind(ClosingWindow),
     ReturnCredits,
     Probe,
@@ -138,7 +138,7 @@ impl State {
             is_credit_return_queued: false,
             credit_wait_started_at: None,
             posted_receive_count: 0,
-            partial_message: Vec::new(),
+            partial_incoming_message: Vec::new(),
             bye_state: ByeState::None,
             failed_operations: Vec::new(),
             windows_to_deallocate: Vec::new(),
@@ -176,7 +176,7 @@ impl State {
         self.free_send_slots.extend(posted_request.send_slot);
         match posted_request.kind {
             PostedRequestKind::Data => self.posted_data_request_count -= 1,
-            PostedRequestKind::Bind(binding) => binding.mark_completed(),
+            PostedRequestKind::BindWindow(binding) => binding.mark_completed(),
             PostedRequestKind::Unbind(window) if was_executed => return Some(window),
             PostedRequestKind::Unbind(window) => self.windows_to_deallocate.push(window),
             PostedRequestKind::ReturnCredits | PostedRequestKind::Probe => {}

@@ -193,7 +193,7 @@ impl VerbsLink {
             None => (device.pool.mapping().base_address(), 0),
             Some(memory) => (memory.start(), memory.offset()),
         };
-        let offset = (address - ADDRESS_BASE) as usize - base_offset;
+        let offset_in_memory = (address - ADDRESS_BASE) as usize - base_offset;
         if let Some(dma_buf) = grant_resources
             .adopted_memory
             .as_ref()
@@ -202,13 +202,13 @@ impl VerbsLink {
             return dma_buf::register(
                 &device.protection_domain,
                 dma_buf,
-                offset,
+                offset_in_memory,
                 length_bytes as usize,
                 address,
                 access,
             );
         }
-        let range_start = base_pointer.as_ptr().wrapping_add(offset);
+        let range_start = base_pointer.as_ptr().wrapping_add(offset_in_memory);
         // SAFETY: the range lies in the pool's mapping, which `self.device` keeps alive, or in
         // externally owned memory, which `grant_resources` keeps alive. The region and its window are dropped
         // before that memory.
@@ -236,7 +236,7 @@ impl VerbsLink {
     pub(super) fn spin_until(&self, is_done: impl Fn() -> bool, timeout: Duration) {
         let started_at = Instant::now();
         while !is_done() && started_at.elapsed() < timeout {
-            self.cq_reservation.queue.poll_all();
+            self.cq_reservation.shared_queue.poll_all();
             std::thread::yield_now();
         }
     }

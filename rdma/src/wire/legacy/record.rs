@@ -83,8 +83,8 @@ impl Sealer {
             (plaintext_len as u32).to_le_bytes(),
             self.0.next_key_and_nonce(),
         );
-        let (header_bytes, plaintext) = out[record_start..].split_at_mut(HEADER_BYTES);
-        header_bytes.copy_from_slice(&header);
+        let (header_space, plaintext) = out[record_start..].split_at_mut(HEADER_BYTES);
+        header_space.copy_from_slice(&header);
         let tag = key
             .seal_in_place_separate_tag(nonce, Aad::from(header), plaintext)
             .expect("a record is within AES-GCM's length limit");

@@ -124,10 +124,10 @@ impl OAuthClient {
         attempt: &SignInAttempt,
         redirect_uri: &str,
     ) -> Result<String, SignInError> {
-        let endpoint = fetch_discovery_document(issuer)
+        let authorization_endpoint = fetch_discovery_document(issuer)
             .await?
             .authorization_endpoint;
-        let endpoint = endpoint.ok_or_else(|| {
+        let authorization_endpoint = authorization_endpoint.ok_or_else(|| {
             SignInError::rejected("the provider's discovery document has no authorization endpoint")
         })?;
         let code_challenge = URL_SAFE_NO_PAD.encode(digest(
@@ -145,8 +145,12 @@ impl OAuthClient {
             ("code_challenge_method", "S256"),
         ]);
         Ok(format!(
-            "{endpoint}{}{query}",
-            if endpoint.contains('?') { '&' } else { '?' }
+            "{authorization_endpoint}{}{query}",
+            if authorization_endpoint.contains('?') {
+                '&'
+            } else {
+                '?'
+            }
         ))
     }
 
@@ -155,7 +159,7 @@ impl OAuthClient {
         &self,
         issuer: Issuer<'_>,
         attempt: &SignInAttempt,
-        code: &str,
+        authorization_code: &str,
         redirect_uri: &str,
     ) -> Result<String, SignInError> {
         #[derive(Deserialize)]
@@ -163,13 +167,13 @@ impl OAuthClient {
             id_token: String,
         }
         let discovery_document = fetch_discovery_document(issuer).await?;
-        let endpoint = discovery_document.token_endpoint.ok_or_else(|| {
+        let token_endpoint = discovery_document.token_endpoint.ok_or_else(|| {
             SignInError::rejected("the provider's discovery document has no token endpoint")
         })?;
         let code_verifier = attempt.hash_secret_for("verifier");
         let mut form_fields = vec![
             ("grant_type", "authorization_code"),
-            ("code", code),
+            ("code", authorization_code),
             ("redirect_uri", redirect_uri),
             ("code_verifier", code_verifier.as_str()),
         ];
@@ -205,7 +209,7 @@ impl OAuthClient {
             authorization_header,
         };
         let response_body = fetch::fetch_resource(
-            &endpoint,
+            &token_endpoint,
             issuer,
             ProviderResource::FormResponse(&form_post),
         )
@@ -221,7 +225,7 @@ impl OAuthClient {
         // the sign-in attempt.
         let id_token = UnverifiedToken::parse(&token_response.id_token)
             .ok_or_else(|| SignInError::rejected("the provider's ID token cannot be parsed"))?;
-        if id_token.claim("nonce") != Some(attempt.hash_secret_for("nonce").as_str()) {
+        if id_token.string_claim("nonce") != Some(attempt.hash_secret_for("nonce").as_str()) {
             return Err(SignInError::rejected(
                 "the provider's ID token belongs to a different sign-in attempt",
             ));

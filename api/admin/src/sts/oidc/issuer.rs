@@ -217,7 +217,7 @@ mod tests {
             ca_file: Some("ca.crt".into()),
             ..public_ca_config.clone()
         };
-        let header_sent_to = async |config: &IdentityProviderConfig, destination: &str| {
+        let bearer_header_sent_to = async |config: &IdentityProviderConfig, destination: &str| {
             let issuers = Issuers::new(false, std::slice::from_ref(config));
             issuers
                 .for_url(url)
@@ -226,26 +226,26 @@ mod tests {
                 .unwrap()
         };
         assert_eq!(
-            header_sent_to(&public_ca_config, "https://id.example:443/keys")
+            bearer_header_sent_to(&public_ca_config, "https://id.example:443/keys")
                 .await
                 .unwrap(),
             "Bearer first"
         );
         assert_eq!(
-            header_sent_to(&public_ca_config, "https://other.example/keys").await,
+            bearer_header_sent_to(&public_ca_config, "https://other.example/keys").await,
             None
         );
         assert_eq!(
-            header_sent_to(&public_ca_config, "https://id.example:8443/keys").await,
+            bearer_header_sent_to(&public_ca_config, "https://id.example:8443/keys").await,
             None
         );
         assert_eq!(
-            header_sent_to(&private_ca_config, "http://id.example/keys").await,
+            bearer_header_sent_to(&private_ca_config, "http://id.example/keys").await,
             None
         );
         std::fs::write(&file, "rotated").unwrap();
         assert_eq!(
-            header_sent_to(&private_ca_config, "https://other.example/keys")
+            bearer_header_sent_to(&private_ca_config, "https://other.example/keys")
                 .await
                 .unwrap(),
             "Bearer rotated"

@@ -22,7 +22,7 @@ pub type Claims = Map<String, Value>;
 /// A parsed token whose signature has not been verified.
 pub struct UnverifiedToken<'a> {
     signing_input: &'a str,
-    signature: &'a str,
+    signature_base64: &'a str,
     header: Header,
     claims: Claims,
 }
@@ -40,17 +40,17 @@ struct Header {
 impl<'a> UnverifiedToken<'a> {
     /// Parses a token, or returns `None` if it is malformed.
     pub fn parse(token: &'a str) -> Option<Self> {
-        let (signing_input, signature) = token
+        let (signing_input, signature_base64) = token
             .rsplit_once('.')
             .filter(|_| token.len() <= TOKEN_BYTES_MAX)?;
         let (header_base64, _) = signing_input.split_once('.')?;
         let header: Header =
             serde_json::from_slice(&URL_SAFE_NO_PAD.decode(header_base64).ok()?).ok()?;
         let claims = insecure_decode_claims(token).ok()?;
-        let is_valid = header.crit.is_none() && URL_SAFE_NO_PAD.decode(signature).is_ok();
+        let is_valid = header.crit.is_none() && URL_SAFE_NO_PAD.decode(signature_base64).is_ok();
         is_valid.then_some(Self {
             signing_input,
-            signature,
+            signature_base64,
             header,
             claims,
         })
@@ -58,11 +58,11 @@ impl<'a> UnverifiedToken<'a> {
 
     /// Returns the `iss` claim, which has not been verified.
     pub fn issuer(&self) -> Option<&str> {
-        self.claim("iss")
+        self.string_claim("iss")
     }
 
     /// Returns the value of a string claim, which has not been verified.
-    pub fn claim(&self, name: &str) -> Option<&str> {
+    pub fn string_claim(&self, name: &str) -> Option<&str> {
         self.claims.get(name)?.as_str()
     }
 
@@ -88,7 +88,7 @@ impl<'a> UnverifiedToken<'a> {
         candidate_keys.peek()?;
         let is_valid = candidate_keys.any(|key| {
             jsonwebtoken::crypto::verify(
-                self.signature,
+                self.signature_base64,
                 self.signing_input.as_bytes(),
                 &key.decoding_key,
                 algorithm,
@@ -220,8 +220,8 @@ mod tests {
     const RS256_TOKEN: &str = "eyJhbGciOiJSUzI1NiJ9.eyJpc3MiOiJqb2UiLA0KICJleHAiOjEzMDA4MTkzODAsDQogImh0dHA6Ly9leGFtcGxlLmNvbS9pc19yb290Ijp0cnVlfQ.cC4hiUPoj9Eetdgtv3hF80EGrhuB__dzERat0XF9g2VtQgr9PJbu3XOiZj5RZmh7AAuHIm4Bh-0Qc_lF5YKt_O8W2Fp5jujGbds9uJdbF9CUAr7t1dnZcAcQjbKBYNX4BAynRFdiuB--f_nZLgrnbyTyWzO75vRK5h6xBArLIARNPvkSjtQBMHlb1L07Qe7K0GarZRmB_eSN9383LcOLn6_dO--xi12jzDwusC-eOkHWEsqtFZESc6BfI7noOPqvhJ1phCnvWh6IeYI2w9QOYEUipUTI8np6LbgGY9Fs98rqVt5AXLIhWkWywlVmtVrBp0igcN_IoypGlUPQGe77Rw";
     const RSA_MODULUS: &str = "ofgWCuLjybRlzo0tZWJjNiuSfb4p4fAkd_wWJcyQoTbji9k0l8W26mPddxHmfHQp-Vaw-4qPCJrcS2mJPMEzP1Pt0Bm4d4QlL-yRT-SFd2lZS-pCgNMsD1W_YpRPEwOWvG6b32690r2jZ47soMZo9wGzjb_7OMg0LOL-bSf63kpaSHSXndS5z5rexMdbBYUsLA9e-KXBdQOS-UTo7WTBEMa2R2CapHg665xsmtdVMTBQY4uDZlxvb3qCo5ZwKh9kG4LT6_I5IhlJH7aGhyxXFvUK-DWNmoudF8NAco9_h9iaGNj8q2ethFkMLs91kzk2PAcDTW9gb54h4FRWyuXpoQ";
 
-    fn keys_from_jwk(jwk: Value) -> Vec<VerificationKey> {
-        parse_key_set(json!({ "keys": [jwk] }).to_string().as_bytes()).unwrap()
+    fn keys_from_jwk(jwk_json: Value) -> Vec<VerificationKey> {
+        parse_key_set(json!({ "keys": [jwk_json] }).to_string().as_bytes()).unwrap()
     }
 
     fn build_token(header: &Value, sign: impl Fn(&[u8]) -> Vec<u8>) -> String {

@@ -278,7 +278,7 @@ struct DiscoveryDocument {
 /// Fetches a provider's keys from the configured `jwks_url`, or else from the URL in its discovery
 /// document.
 async fn fetch_keys(issuer: Issuer<'_>) -> Result<Vec<VerificationKey>, ProviderError> {
-    let jwks = match issuer.config.and_then(|config| config.jwks_url.as_deref()) {
+    let jwks_json = match issuer.config.and_then(|config| config.jwks_url.as_deref()) {
         // The operator configured `jwks_url`, so trust it like the issuer's own URL. It may be on
         // localhost, and the issuer's bearer token may be sent to it.
         Some(jwks_url) => {
@@ -301,7 +301,7 @@ async fn fetch_keys(issuer: Issuer<'_>) -> Result<Vec<VerificationKey>, Provider
             .await?
         }
     };
-    jwt::parse_key_set(&jwks).ok_or(ProviderError::Malformed(
+    jwt::parse_key_set(&jwks_json).ok_or(ProviderError::Malformed(
         "The identity provider's key set (JWKS) is malformed",
     ))
 }

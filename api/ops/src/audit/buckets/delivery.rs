@@ -142,9 +142,9 @@ impl LogStream {
         lines: &str,
     ) -> Result<(), WriteError> {
         let mut headers = Headers(vec![("content-type".to_owned(), "text/plain".to_owned())]);
-        let target_bucket =
+        let target_bucket_name =
             BucketName::new(&self.target.bucket).map_err(|_| AccessError::NoSuchBucket)?;
-        let encryption = WriteEncryption::for_bucket_default(backend, &target_bucket)
+        let encryption = WriteEncryption::for_bucket_default(backend, &target_bucket_name)
             .await
             .map_err(|error| match error {
                 OpError::Write(error) => error,
@@ -153,7 +153,7 @@ impl LogStream {
         encryption.add_to_headers(&mut headers);
         let authorizer = LogDeliveryAuthorizer {
             stream: self,
-            target_bucket,
+            target_bucket_name,
             key: key.clone(),
         };
         let destination = WriteDestination::Object {
@@ -176,13 +176,13 @@ impl LogStream {
 /// bucket's policy does not deny the write.
 struct LogDeliveryAuthorizer<'a> {
     stream: &'a LogStream,
-    target_bucket: BucketName,
+    target_bucket_name: BucketName,
     key: ObjectKey,
 }
 
 impl Authorize for LogDeliveryAuthorizer<'_> {
     fn check(&self, config: &Config) -> Result<Bucket, AccessError> {
-        let target_bucket = config.buckets.get(&self.target_bucket);
+        let target_bucket = config.buckets.get(&self.target_bucket_name);
         let target_bucket = target_bucket.ok_or(AccessError::NoSuchBucket)?;
         let is_denied = LogDeliveryDecision::evaluate(
             config,
@@ -198,7 +198,7 @@ impl Authorize for LogDeliveryAuthorizer<'_> {
     }
 
     fn bucket_name(&self) -> Option<&BucketName> {
-        Some(&self.target_bucket)
+        Some(&self.target_bucket_name)
     }
 }
 

@@ -113,10 +113,10 @@ pub struct BucketLogWriter {
 }
 
 impl AccessLogBuffer {
-    /// Creates an empty buffer that counts dropped lines in `dropped_line_counter`.
-    pub fn new(dropped_line_counter: Arc<AtomicU64>) -> Self {
+    /// Creates an empty buffer that counts dropped lines in `total_dropped_lines`.
+    pub fn new(total_dropped_lines: Arc<AtomicU64>) -> Self {
         Self(Arc::new(SharedBuffer {
-            total_dropped_lines: dropped_line_counter,
+            total_dropped_lines,
             ..SharedBuffer::default()
         }))
     }
@@ -205,8 +205,8 @@ mod tests {
 
     #[test]
     fn busy_bucket_does_not_starve_others() {
-        let dropped_line_counter = Arc::<AtomicU64>::default();
-        let log_buffer = AccessLogBuffer::new(dropped_line_counter.clone());
+        let total_dropped_lines = Arc::<AtomicU64>::default();
+        let log_buffer = AccessLogBuffer::new(total_dropped_lines.clone());
         let writer_for_bucket = |name: &str| BucketLogWriter {
             buffer: log_buffer.clone(),
             source_bucket: BucketName::new(name).unwrap(),
@@ -232,18 +232,18 @@ mod tests {
             busy_writer.write(&entry);
         }
         assert_eq!(
-            dropped_line_counter.load(Ordering::Relaxed),
+            total_dropped_lines.load(Ordering::Relaxed),
             0,
             "500 lines must fit, however long the client's fields are"
         );
         for _ in 0..5000 {
             busy_writer.write(&entry);
         }
-        let dropped_from_busy_bucket = dropped_line_counter.load(Ordering::Relaxed);
+        let dropped_from_busy_bucket = total_dropped_lines.load(Ordering::Relaxed);
         assert!(dropped_from_busy_bucket > 0);
         quiet_writer.write(&entry);
         assert_eq!(
-            dropped_line_counter.load(Ordering::Relaxed),
+            total_dropped_lines.load(Ordering::Relaxed),
             dropped_from_busy_bucket
         );
         let pending_lines = log_buffer.0.pending_lines.lock();

@@ -109,9 +109,9 @@ impl HttpConditionSource {
 }
 
 fn signature_age_condition(signing_time_text: &str) -> Option<ConditionKeyValue> {
-    let date = dates::parse(signing_time_text)?;
+    let signed_at = dates::parse(signing_time_text)?;
     let signed_at_ms =
-        u64::try_from((date - OffsetDateTime::UNIX_EPOCH).whole_milliseconds()).ok()?;
+        u64::try_from((signed_at - OffsetDateTime::UNIX_EPOCH).whole_milliseconds()).ok()?;
     Some((
         "s3:signatureAge".to_owned(),
         now_ms().saturating_sub(signed_at_ms).to_string(),

@@ -94,7 +94,7 @@ impl S3Route for BundleRoute {
     }
 
     async fn call(&self, request: S3Request<Body>) -> S3Result<S3Response<Body>> {
-        let customer_key = self.operations.customer_key_for_read(&request)?;
+        let customer_key = self.operations.parse_object_customer_key(&request)?;
         self.respond(request, customer_key)
             .await
             .map_err(to_s3_error)
@@ -151,7 +151,7 @@ impl BundleRoute {
         request::check_query(request.uri.query())?;
         let options = BundleOptions::from_headers(&request.headers)?;
         let domain = self.operations.virtual_host_domain.as_deref();
-        let (bucket, _) = host::bucket_and_path(&request.headers, &request.uri, domain)
+        let (bucket, _) = host::bucket_and_encoded_key(&request.headers, &request.uri, domain)
             .ok_or_else(|| {
                 errors::rejection(
                     S3ErrorCode::InvalidBucketName,
@@ -213,7 +213,10 @@ impl BundleRoute {
                 .iter()
                 .map(|open_result| open_result.as_ref().err().cloned())
                 .collect();
-            if let Some(response) = bundle.check_all_keys(first_batch_errors).await? {
+            if let Some(response) = bundle
+                .check_objects_are_readable(first_batch_errors)
+                .await?
+            {
                 return Ok(response);
             }
         }
@@ -272,7 +275,7 @@ impl BundleDownload {
     ///
     /// Returns `None` if all objects exist, and otherwise a 404 response that lists the missing
     /// keys. Any other error takes precedence and is returned as `Err`.
-    async fn check_all_keys(
+    async fn check_objects_are_readable(
         &self,
         mut open_errors: Vec<Option<Rejection>>,
     ) -> Result<Option<S3Response<Body>>, Rejection> {
@@ -348,7 +351,7 @@ impl BundleDownload {
                 ))
                 .await?;
             writer.write(skipped_keys_json.as_bytes()).await?;
-            writer.write(tar::padding(size)).await?;
+            writer.write(tar::block_padding(size)).await?;
         }
         writer.write(&tar::END_OF_ARCHIVE).await?;
         writer.finish(&totals).await
@@ -419,7 +422,7 @@ async fn write_object(
         written_bytes += data.len() as u64;
         writer.write(&data).await?;
     }
-    writer.write(tar::padding(size)).await
+    writer.write(tar::block_padding(size)).await
 }
 
 fn missing_keys_response(missing_keys: &[&str]) -> S3Response<Body> {

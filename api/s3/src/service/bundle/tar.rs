@@ -102,7 +102,7 @@ pub(super) fn member_header_blocks(name: &str, size: u64, modified_ms: u64) -> V
         let records_size = pax_records.len() as u64;
         blocks.extend(ustar_block("PaxHeader", records_size, 0, TYPE_PAX_HEADER));
         blocks.extend_from_slice(pax_records.as_bytes());
-        blocks.extend_from_slice(padding(records_size));
+        blocks.extend_from_slice(block_padding(records_size));
     }
     // If the name does not fit, readers without pax support see a placeholder. Truncating the name
     // would be unsafe, because the result could end in `/..`.
@@ -121,7 +121,7 @@ pub(super) fn member_header_blocks(name: &str, size: u64, modified_ms: u64) -> V
 }
 
 /// Returns the zeros that pad `size` bytes of member data to a whole block.
-pub(super) fn padding(size: u64) -> &'static [u8] {
+pub(super) fn block_padding(size: u64) -> &'static [u8] {
     &END_OF_ARCHIVE[..(size.next_multiple_of(BLOCK_BYTES as u64) - size) as usize]
 }
 

@@ -228,16 +228,25 @@ async fn start_and_admit_nodes(
 }
 
 /// Asks `tenfour up` to start more nodes, and waits until they have registered.
-async fn start_nodes(metadata: &Metadata, session: &Session, count: u32) -> Result<Vec<NodeId>> {
+async fn start_nodes(
+    metadata: &Metadata,
+    session: &Session,
+    node_count: u32,
+) -> Result<Vec<NodeId>> {
     let dir = session.local_cluster_dir().context(
         "only `tenfour up` can start nodes, and it does not manage this cluster; start \
              `tenfour node` on the new machine",
     )?;
-    let node_ids: Vec<NodeId> = add_nodes(dir, count)?.into_iter().map(NodeId).collect();
+    let node_ids: Vec<NodeId> = add_nodes(dir, node_count)?
+        .into_iter()
+        .map(NodeId)
+        .collect();
     let deadline = Instant::now() + READY_TIMEOUT.scaled();
     loop {
         let map = metadata.refresh_map().await?;
-        let Some(unregistered_node_id) = node_ids.iter().find(|node| !map.nodes.contains_key(node))
+        let Some(unregistered_node_id) = node_ids
+            .iter()
+            .find(|node_id| !map.nodes.contains_key(node_id))
         else {
             return Ok(node_ids);
         };
@@ -258,10 +267,10 @@ async fn replace_node(
     metadata: &Metadata,
     session: &Session,
     old_node_id: NodeId,
-    requested_node_id: Option<u32>,
+    requested_replacement_id: Option<u32>,
 ) -> Result<()> {
     require_node_state(&*metadata.refresh_map().await?, old_node_id)?;
-    let replacement_node_id = match requested_node_id {
+    let replacement_node_id = match requested_replacement_id {
         Some(node_id) => NodeId(node_id),
         None if session.local_cluster_dir().is_some() => {
             match nodes_awaiting_admission(&*metadata.refresh_map().await?).first() {

@@ -41,14 +41,14 @@ pub(super) fn parse_timestamp_or_age_ms(text: &str) -> Result<u64> {
 fn complete_backups(backups: &[FoundBackup]) -> impl Iterator<Item = &Backup> {
     backups
         .iter()
-        .filter_map(|entry| entry.backup.as_ref().ok())
+        .filter_map(|found_backup| found_backup.backup.as_ref().ok())
 }
 
 pub(super) fn print_backups(session: &Session, backups: &[FoundBackup]) {
     let chains = SmallestChains::new(complete_backups(backups));
-    let format_row = |entry: &FoundBackup| match &entry.backup {
+    let format_row = |found_backup: &FoundBackup| match &found_backup.backup {
         Ok(backup) => vec![
-            entry.number.to_string(),
+            found_backup.number.to_string(),
             iso_date(backup.catalogue.created_ms),
             format!("{} ago", format_age_since(backup.catalogue.created_ms)),
             ByteSize(backup.catalogue.total_bytes()).to_string(),
@@ -57,7 +57,7 @@ pub(super) fn print_backups(session: &Session, backups: &[FoundBackup]) {
             } else {
                 format!("changes since backup {}", backup.parent_number)
             },
-            match chains.chain_to(entry.number) {
+            match chains.chain_to(found_backup.number) {
                 Ok(_) => "whole".to_owned(),
                 Err(missing_number) => {
                     format!("cannot be restored without backup {missing_number}")
@@ -67,7 +67,7 @@ pub(super) fn print_backups(session: &Session, backups: &[FoundBackup]) {
         Err(reason) => {
             let empty_cell = || "-".to_owned();
             vec![
-                entry.number.to_string(),
+                found_backup.number.to_string(),
                 empty_cell(),
                 empty_cell(),
                 empty_cell(),
@@ -76,12 +76,12 @@ pub(super) fn print_backups(session: &Session, backups: &[FoundBackup]) {
             ]
         }
     };
-    let backup_to_json = |entry: &FoundBackup| {
-        let backup = entry.backup.as_ref().ok();
+    let backup_to_json = |found_backup: &FoundBackup| {
+        let backup = found_backup.backup.as_ref().ok();
         json!({
-            "number": entry.number, "taken": backup.map(|backup| iso_date(backup.catalogue.created_ms)),
+            "number": found_backup.number, "taken": backup.map(|backup| iso_date(backup.catalogue.created_ms)),
             "bytes": backup.map(|backup| backup.catalogue.total_bytes()), "full": backup.map(Backup::is_full),
-            "restorable": backup.is_some() && chains.chain_to(entry.number).is_ok(),
+            "restorable": backup.is_some() && chains.chain_to(found_backup.number).is_ok(),
         })
     };
     session.set_result(backups.iter().map(backup_to_json).collect());
@@ -238,7 +238,7 @@ mod tests {
         numbers_and_times: &[(u64, Option<u64>)],
         requested_number: Option<u64>,
     ) -> Result<u64> {
-        let to_entry = |&(number, created_ms): &(u64, Option<u64>)| {
+        let to_found_backup = |&(number, created_ms): &(u64, Option<u64>)| {
             let build_catalogue = |created_ms| Catalogue {
                 cluster: ClusterId([1; 16]),
                 number,
@@ -253,12 +253,14 @@ mod tests {
                     .ok_or(IncompleteBackup::Unfinished),
             }
         };
-        let entries: Vec<FoundBackup> = numbers_and_times.iter().map(to_entry).collect();
+        let found_backups: Vec<FoundBackup> =
+            numbers_and_times.iter().map(to_found_backup).collect();
         let filter = BackupFilter {
             number: requested_number,
             before_ms: None,
         };
-        choose_backup(&entries, filter, drop).map(|chain| chain.newest_backup().catalogue.number)
+        choose_backup(&found_backups, filter, drop)
+            .map(|chain| chain.newest_backup().catalogue.number)
     }
 
     #[test]
@@ -290,7 +292,7 @@ mod tests {
 
     /// Builds a backup of one metadata group at `applied_index`. The backup is incremental if its
     /// parent's number and applied index are given.
-    fn found_backup(
+    fn build_found_backup(
         number: u64,
         applied_index: u64,
         parent_number_and_index: Option<(u64, u64)>,
@@ -327,11 +329,11 @@ mod tests {
     #[test]
     fn point_in_time_restore_uses_newest_complete_chain() {
         let mut backups = vec![
-            found_backup(6, 55, None),
-            found_backup(5, 60, Some((4, 40))),
-            found_backup(4, 40, Some((3, 30))),
-            found_backup(3, 30, Some((1, 10))),
-            found_backup(1, 10, None),
+            build_found_backup(6, 55, None),
+            build_found_backup(5, 60, Some((4, 40))),
+            build_found_backup(4, 40, Some((3, 30))),
+            build_found_backup(3, 30, Some((1, 10))),
+            build_found_backup(1, 10, None),
         ];
         let choose_chain = |backups: &[FoundBackup], before_ms| {
             let chain = choose_backup(

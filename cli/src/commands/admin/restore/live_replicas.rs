@@ -32,12 +32,12 @@ pub(super) async fn probe_replicas(
         .chain(&cluster_config.metadata)
         .collect();
     let addresses: Vec<HostPort> = addresses.into_iter().cloned().collect();
-    let metadata_config = MetadataClientOptions::new(
+    let client_options = MetadataClientOptions::new(
         cluster_config.cluster_id()?,
         cluster_config.read_cluster_key()?,
         addresses,
     );
-    match query_running_replicas(&metadata_config).await {
+    match query_running_replicas(&client_options).await {
         Some(status) => check_restore_is_needed(status, own_address, source_kind),
         None => Ok(Vec::new()),
     }
@@ -86,7 +86,7 @@ fn check_restore_is_needed(
             let responding_voter_count = group
                 .voters
                 .iter()
-                .filter(|voter| responding_members.contains_key(voter))
+                .filter(|voter_id| responding_members.contains_key(voter_id))
                 .count();
             group.voters.is_empty()
                 || responding_voter_count + extra_voter_count > group.voters.len() / 2

@@ -245,7 +245,7 @@ impl RestoreJob {
         let backups = disks.list_backups();
         let mut complete_backups = backups
             .iter()
-            .filter_map(|entry| entry.backup.as_ref().ok());
+            .filter_map(|found_backup| found_backup.backup.as_ref().ok());
         Ok(complete_backups.any(|backup| backup.catalogue.created_ms > replicas_built_at_ms))
     }
 
@@ -263,7 +263,7 @@ impl RestoreJob {
             "failed to open the metadata replica's store; the replica must be stopped (`systemctl \
              stop tenfour@meta`)",
         )?;
-        let joining_replicas = self.replicas_to_rejoin(&survivor)?;
+        let replicas_to_rejoin = self.find_replicas_to_rejoin(&survivor)?;
         let (disks, survivor_backup_history) =
             (self.open_disks()?, survivor.read_backup_catalog()?);
         let backups = disks
@@ -272,7 +272,7 @@ impl RestoreJob {
             .unwrap_or_default();
         let catalogues = backups
             .iter()
-            .filter_map(|entry| Some(&entry.backup.as_ref().ok()?.catalogue));
+            .filter_map(|found_backup| Some(&found_backup.backup.as_ref().ok()?.catalogue));
         if let Some(newer_backup) = catalogues
             .max_by_key(|catalogue| catalogue.number)
             .filter(|catalogue| catalogue.number > survivor_backup_history.last_started_number)
@@ -286,7 +286,7 @@ impl RestoreJob {
         }
         let restore_source = RestoreSource::Replica(&survivor);
         let (staged_restore, disk_comparison, mismatch_log_path) =
-            self.stage_replicas(restore_source, &joining_replicas, disks.as_ref())?;
+            self.stage_replicas(restore_source, &replicas_to_rejoin, disks.as_ref())?;
         drop(survivor);
         self.install_replicas(staged_restore, true)?;
         outln!(
@@ -319,7 +319,10 @@ impl RestoreJob {
     ///
     /// Fails if the running replicas and the survivor together form a majority, or if a running
     /// replica is ahead of the survivor.
-    fn replicas_to_rejoin(&self, survivor: &SurvivingReplica) -> Result<BTreeMap<u64, HostPort>> {
+    fn find_replicas_to_rejoin(
+        &self,
+        survivor: &SurvivingReplica,
+    ) -> Result<BTreeMap<u64, HostPort>> {
         if self.local_cluster_lock.is_some() {
             return Ok(BTreeMap::new());
         }
@@ -353,15 +356,15 @@ impl RestoreJob {
     fn stage_replicas(
         &self,
         restore_source: RestoreSource<'_>,
-        joining_replicas: &BTreeMap<u64, HostPort>,
+        replicas_to_rejoin: &BTreeMap<u64, HostPort>,
         disks: Option<&Arc<RecoveryDisks>>,
     ) -> Result<(StagedRestore, ComparisonTotals, PathBuf)> {
-        let used_ids = disks.map(|disks| disks.used_ids()).unwrap_or_default();
+        let used_ids = disks.map(|disks| disks.scan_used_ids()).unwrap_or_default();
         let mut mismatch_log = MismatchLog::create(&self.mismatch_log_path)?;
         let mut shards = disks.map(|disks| disks.shards());
         let restore_input = RestoreInput {
             source: restore_source,
-            other_replica_addresses: joining_replicas,
+            other_replica_addresses: replicas_to_rejoin,
             used_ids: &used_ids,
             shards_on_disks: shards
                 .as_mut()

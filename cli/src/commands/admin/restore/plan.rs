@@ -100,7 +100,7 @@ pub(super) async fn for_multi_host_cluster(
         .cloned()
         .unwrap_or_else(|| replica_config.listen.clone());
     let (disk_source, topology) =
-        find_disks(arguments, config_path, &replica_config.cluster).await?;
+        find_disks_and_topology(arguments, config_path, &replica_config.cluster).await?;
     // Add the replica addresses from the `peers` option to the last known addresses, so that
     // `probe_replicas` below tries both.
     replica_config
@@ -211,7 +211,7 @@ pub(super) async fn for_multi_host_cluster(
 ///
 /// The nodes in the configuration file serve only as seeds for discovery, since hosts may have
 /// joined or been replaced after the file was written.
-async fn find_disks(
+async fn find_disks_and_topology(
     arguments: &RestoreArguments,
     config_path: &Path,
     cluster_config: &ClusterSection,
@@ -320,7 +320,9 @@ fn seed_nodes(arguments: &RestoreArguments, config_path: &Path) -> Result<Vec<No
         .iter()
         .filter(|host| host.roles().any(|role| role == "node"))
     {
-        let node_config: NodeFile = shared_config.process_config(host, "node")?.try_into()?;
+        let node_config: NodeFile = shared_config
+            .expand_process_config(host, "node")?
+            .try_into()?;
         // Only the node's own host can resolve a listen address of the form `auto:PORT`. Use the
         // host's configured address with that port instead.
         let listen_addresses = node_config.listen.iter().map(|address| {

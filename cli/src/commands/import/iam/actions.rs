@@ -100,7 +100,7 @@ const BUCKET_ACTIONS: &[&str] = &[
 
 /// Actions that have no effect in MinIO, but would grant access in tenfour. They are left out of
 /// translated `Allow` statements, unless another action implies them.
-const INEFFECTIVE_ACTIONS: &[&str] = &[
+const ACTIONS_IGNORED_BY_MINIO: &[&str] = &[
     "s3:DeleteBucketCors",
     "s3:DeleteObjectVersion",
     "s3:DeleteObjectVersionTagging",
@@ -124,7 +124,7 @@ const IMPLIED_ACTIONS: &[(&str, &str)] = &[
 
 /// Pairs of `(action, bypassing action)`. In tenfour, a user could use the second action to get
 /// around a `Deny` of the first. So a translated `Deny` of the first must also deny the second.
-const ADDITIONAL_DENIED_ACTIONS: &[(&str, &str)] = &[
+const DENY_BYPASSING_ACTIONS: &[(&str, &str)] = &[
     ("s3:DeleteBucketCors", "s3:PutBucketCors"),
     ("s3:GetBucketPolicy", "s3:GetObjectAcl"),
     ("s3:GetBucketPolicy", "s3:GetObjectVersionAcl"),
@@ -170,8 +170,8 @@ pub(super) fn minio_actions_except(actions: &ActionSet) -> ActionSet {
 pub(super) fn translate_allowed(minio_actions: &ActionSet) -> ActionSet {
     let actions = minio_actions.iter().copied();
     actions
-        .filter(|action| !INEFFECTIVE_ACTIONS.contains(action))
-        .chain(implied_by(minio_actions, IMPLIED_ACTIONS))
+        .filter(|action| !ACTIONS_IGNORED_BY_MINIO.contains(action))
+        .chain(actions_implied_by(minio_actions, IMPLIED_ACTIONS))
         .collect()
 }
 
@@ -179,12 +179,12 @@ pub(super) fn translate_allowed(minio_actions: &ActionSet) -> ActionSet {
 pub(super) fn translate_denied(minio_actions: &ActionSet) -> ActionSet {
     let actions = minio_actions.iter().copied();
     actions
-        .chain(implied_by(minio_actions, IMPLIED_ACTIONS))
-        .chain(implied_by(minio_actions, ADDITIONAL_DENIED_ACTIONS))
+        .chain(actions_implied_by(minio_actions, IMPLIED_ACTIONS))
+        .chain(actions_implied_by(minio_actions, DENY_BYPASSING_ACTIONS))
         .collect()
 }
 
-fn implied_by(
+fn actions_implied_by(
     actions: &ActionSet,
     implications: &'static [(&'static str, &'static str)],
 ) -> impl Iterator<Item = &'static str> {
@@ -202,8 +202,8 @@ pub(super) fn matches_wildcard_pattern(pattern: &str, name: &str) -> bool {
     prefix_matches[0] = true;
     for pattern_byte in pattern.bytes() {
         if pattern_byte == b'*' {
-            let shortest_match = prefix_matches.iter().position(|is_match| *is_match);
-            prefix_matches[shortest_match.unwrap_or(name.len() + 1)..].fill(true);
+            let shortest_match_len = prefix_matches.iter().position(|is_match| *is_match);
+            prefix_matches[shortest_match_len.unwrap_or(name.len() + 1)..].fill(true);
         } else {
             for (index, byte) in name.bytes().enumerate().rev() {
                 prefix_matches[index + 1] =

@@ -15,7 +15,7 @@ use tenfour_report::units::ByteSize;
 
 /// Size limit for the archive. The same limit applies to the total size of its unpacked files.
 const EXPORT_BYTES_MAX: u64 = 256 << 20;
-const ASSETS_DIR: &str = "iam-assets";
+const ASSETS_DIR_NAME: &str = "iam-assets";
 
 type FileContentsByName = BTreeMap<String, Vec<u8>>;
 
@@ -97,10 +97,13 @@ impl ServiceAccount {
     /// export does not contain one.
     pub fn effective_session_policy(&self) -> Result<Option<&Value>> {
         let Some(policy) = &self.session_policy else {
-            let claims_own_policy = self
+            let should_have_own_policy = self
                 .claim("sa-policy")
                 .is_some_and(|kind| kind != "inherited-policy");
-            ensure!(!claims_own_policy, "its policy is missing from the export");
+            ensure!(
+                !should_have_own_policy,
+                "its policy is missing from the export"
+            );
             return Ok(None);
         };
         // When an account's policy is removed, MinIO stores a policy with an empty version and no
@@ -168,7 +171,7 @@ fn take_and_parse_file<T: DeserializeOwned>(
     file_name: &str,
 ) -> Result<BTreeMap<String, T>> {
     let bytes = files.remove(file_name).with_context(|| {
-        format!("the export has no {ASSETS_DIR}/{file_name}; create it with `mc admin cluster iam export ALIAS`")
+        format!("the export has no {ASSETS_DIR_NAME}/{file_name}; create it with `mc admin cluster iam export ALIAS`")
     })?;
     let json = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes);
     let entries: Option<_> =
@@ -231,7 +234,7 @@ fn unzip_export_files(bytes: &[u8]) -> Result<FileContentsByName> {
 }
 
 fn read_export_dir(dir: &Path) -> Result<FileContentsByName> {
-    let assets_dir = dir.join(ASSETS_DIR);
+    let assets_dir = dir.join(ASSETS_DIR_NAME);
     let (mut files, mut budget_bytes) = (FileContentsByName::new(), EXPORT_BYTES_MAX);
     for entry in std::fs::read_dir(if assets_dir.is_dir() {
         &assets_dir

@@ -49,8 +49,8 @@ pub struct IamArguments {
 pub async fn run(session: &Session, arguments: IamArguments) -> Result<()> {
     let export = MinioExport::read(&arguments.file)
         .with_context(|| format!("failed to read the export {}", arguments.file.display()))?;
-    let root_user = arguments.root_user.as_deref();
-    if let Some(name) = root_user {
+    let root_user_name = arguments.root_user.as_deref();
+    if let Some(name) = root_user_name {
         ensure!(
             !export.users.contains_key(name),
             "--root-user {name} is an ordinary user in the export, not MinIO's root user; pass the value of MINIO_ROOT_USER"
@@ -61,7 +61,7 @@ pub async fn run(session: &Session, arguments: IamArguments) -> Result<()> {
     for _ in 0..ATTEMPTS_MAX {
         let config = metadata.refresh_config().await?;
         let ImportPlan { mut entries, steps } =
-            plan::plan_import(&export, root_user, &config, tenfour_kms::now_s());
+            plan::plan_import(&export, root_user_name, &config, tenfour_kms::now_s());
         for entry in &mut entries {
             let kind_and_name = (entry.kind, entry.name.clone());
             if entry.outcome == EntryOutcome::Created {
@@ -134,8 +134,8 @@ async fn try_commit_steps(
             expected_revision: base_revision + batch_index as u64,
             ..batch
         };
-        let reply_future = metadata.cluster_command(ClusterCommand::ChangeIdentities { change });
-        match reply_future
+        let commit_future = metadata.cluster_command(ClusterCommand::ChangeIdentities { change });
+        match commit_future
             .await
             .context("the import is incomplete; run it again")?
         {
@@ -156,9 +156,9 @@ fn print_report(session: &Session, mut entries: Vec<EntryReport>, is_dry_run: bo
     let count_entries = |kind: Option<EntryKind>, outcome: EntryOutcome| {
         let entries_of_kind = entries
             .iter()
-            .filter(|item| kind.is_none_or(|kind| item.kind == kind));
+            .filter(|entry| kind.is_none_or(|kind| entry.kind == kind));
         entries_of_kind
-            .filter(|item| item.outcome == outcome)
+            .filter(|entry| entry.outcome == outcome)
             .count()
     };
     let outcomes = [
@@ -166,7 +166,7 @@ fn print_report(session: &Session, mut entries: Vec<EntryReport>, is_dry_run: bo
         EntryOutcome::Unchanged,
         EntryOutcome::Skipped,
     ];
-    let kinds: BTreeSet<EntryKind> = entries.iter().map(|item| item.kind).collect();
+    let kinds: BTreeSet<EntryKind> = entries.iter().map(|entry| entry.kind).collect();
     let format_row = |kind: EntryKind| {
         let counts = outcomes.map(|outcome| count_entries(Some(kind), outcome).to_string());
         [kind_label(kind).to_owned()]
@@ -180,8 +180,8 @@ fn print_report(session: &Session, mut entries: Vec<EntryReport>, is_dry_run: bo
     for (title, is_skipped) in [("Differences from MinIO:", false), ("Skipped:", true)] {
         let mut entries_with_notes = entries
             .iter()
-            .filter(|item| {
-                (item.outcome == EntryOutcome::Skipped) == is_skipped && !item.notes.is_empty()
+            .filter(|entry| {
+                (entry.outcome == EntryOutcome::Skipped) == is_skipped && !entry.notes.is_empty()
             })
             .peekable();
         if entries_with_notes.peek().is_some() {

@@ -85,17 +85,17 @@ pub(super) struct ImportPlan {
     pub steps: Vec<IdentityChange>,
 }
 
-/// Plans the import of `export`. `root_user` is the name of MinIO's root user. The caller must
+/// Plans the import of `export`. `root_user_name` is the name of MinIO's root user. The caller must
 /// supply it, because the export does not contain it.
 pub(super) fn plan_import(
     export: &MinioExport,
-    root_user: Option<&str>,
+    root_user_name: Option<&str>,
     config: &Config,
     now_s: u64,
 ) -> ImportPlan {
     let mut planner = ImportPlanner {
         export,
-        root_user,
+        root_user_name,
         config,
         existing_iam: iam_directory(config),
         now_s,
@@ -112,7 +112,7 @@ pub(super) fn plan_import(
 
 struct ImportPlanner<'a> {
     export: &'a MinioExport,
-    root_user: Option<&'a str>,
+    root_user_name: Option<&'a str>,
     config: &'a Config,
     existing_iam: Arc<Directory>,
     now_s: u64,
@@ -194,12 +194,17 @@ impl<'a> ImportPlanner<'a> {
             accounts.push((access_key, account));
         }
         let mut add_service_accounts_of =
-            |planner: &mut Self, parent_name: &str, mut parent: Option<User>| {
+            |planner: &mut Self, parent_name: &str, mut parent_user: Option<User>| {
                 for (access_key, account) in
                     accounts_by_parent.remove(parent_name).unwrap_or_default()
                 {
                     planner.plan_entry(EntryKind::ServiceAccount, access_key, |planner, notes| {
-                        planner.add_service_account(access_key, account, parent.as_mut(), notes)
+                        planner.add_service_account(
+                            access_key,
+                            account,
+                            parent_user.as_mut(),
+                            notes,
+                        )
                     });
                 }
             };
@@ -267,11 +272,11 @@ impl<'a> ImportPlanner<'a> {
         result.ok()
     }
 
-    fn add_group(&mut self, name: &'a str, notes: &mut Vec<String>) -> Result<()> {
-        let iam_name = self.reserve_iam_name::<Group>(name, notes);
+    fn add_group(&mut self, minio_name: &'a str, notes: &mut Vec<String>) -> Result<()> {
+        let iam_name = self.reserve_iam_name::<Group>(minio_name, notes);
         let group = Group {
             entity: self.new_entity("AGPA", &iam_name),
-            rights: self.translate_group_rights(name, UserNameSource::IamName, notes)?,
+            rights: self.translate_group_rights(minio_name, UserNameSource::IamName, notes)?,
         };
         match self.existing_iam.group(&iam_name) {
             Ok(existing_group) if existing_group.rights == group.rights => {}
@@ -279,7 +284,7 @@ impl<'a> ImportPlanner<'a> {
             Err(_) => self.create_document(&group)?,
         }
         self.iam_group_names
-            .insert(name, iam_name.to_ascii_lowercase());
+            .insert(minio_name, iam_name.to_ascii_lowercase());
         Ok(())
     }
 
@@ -329,15 +334,16 @@ impl<'a> ImportPlanner<'a> {
         Ok(rights)
     }
 
-    /// Adds an IAM user and its access key for the MinIO user `name`. Returns the user's document
+    /// Adds an IAM user and its access key for the MinIO user `minio_name`. Returns the user's document
     /// as it will be after the import.
-    fn add_user(&mut self, name: &'a str, notes: &mut Vec<String>) -> Result<User> {
-        let minio_user = &self.export.users[name];
-        let iam_name = self.reserve_iam_name::<User>(name, notes);
-        let user = self.user_with_rights_of(&iam_name, name, &BTreeSet::new(), notes)?;
-        let mut user = self.reconcile_with_existing_user(user, name)?;
+    fn add_user(&mut self, minio_name: &'a str, notes: &mut Vec<String>) -> Result<User> {
+        let minio_user = &self.export.users[minio_name];
+        let iam_name = self.reserve_iam_name::<User>(minio_name, notes);
+        let user =
+            self.build_user_inheriting_rights(&iam_name, minio_name, &BTreeSet::new(), notes)?;
+        let mut user = self.reconcile_with_existing_user(user, minio_name)?;
         let is_enabled = minio_user.status == Status::Enabled;
-        self.ensure_access_key(&mut user, name, &minio_user.secret_key, is_enabled)?;
+        self.ensure_access_key(&mut user, minio_name, &minio_user.secret_key, is_enabled)?;
         Ok(user)
     }
 
@@ -348,7 +354,7 @@ impl<'a> ImportPlanner<'a> {
         &mut self,
         access_key: &str,
         account: &'a ServiceAccount,
-        parent: Option<&mut User>,
+        parent_user: Option<&mut User>,
         notes: &mut Vec<String>,
     ) -> Result<()> {
         let parent_name = account.parent.as_str();
@@ -362,10 +368,10 @@ impl<'a> ImportPlanner<'a> {
             !self.export.users.contains_key(access_key),
             "a MinIO user in the export has the same access key"
         );
-        let parent_status = match (self.export.users.get(parent_name), &parent) {
+        let parent_status = match (self.export.users.get(parent_name), &parent_user) {
             (Some(minio_user), Some(_)) => minio_user.status,
             (Some(_), None) => bail!("its parent {parent_name} could not be imported"),
-            (None, _) if self.root_user == Some(parent_name) => Status::Enabled,
+            (None, _) if self.root_user_name == Some(parent_name) => Status::Enabled,
             (None, _) => bail!(
                 "its parent {parent_name} is not in the export; if that is MinIO's root user, pass \
                  --root-user {parent_name}"
@@ -388,13 +394,19 @@ impl<'a> ImportPlanner<'a> {
             .collect();
         let has_exactly_parent_rights =
             session_policy.is_none() && expires_at_ms.is_none() && extra_groups.is_empty();
-        let is_parent_root = parent.is_none();
-        if let Some(parent) = parent.filter(|_| has_exactly_parent_rights) {
-            return self.ensure_access_key(parent, access_key, &account.secret_key, is_enabled);
+        let is_parent_root = parent_user.is_none();
+        if let Some(parent_user) = parent_user.filter(|_| has_exactly_parent_rights) {
+            return self.ensure_access_key(
+                parent_user,
+                access_key,
+                &account.secret_key,
+                is_enabled,
+            );
         }
 
         let iam_name = self.reserve_iam_name::<User>(access_key, notes);
-        let mut user = self.user_with_rights_of(&iam_name, parent_name, &extra_groups, notes)?;
+        let mut user =
+            self.build_user_inheriting_rights(&iam_name, parent_name, &extra_groups, notes)?;
         if is_parent_root {
             user.rights.attached = ["arn:aws:iam::aws:policy/AmazonS3FullAccess".to_owned()].into();
             notes.push(
@@ -428,7 +440,7 @@ impl<'a> ImportPlanner<'a> {
 
     /// Returns an IAM user without access keys. It has the policies and groups of the MinIO user
     /// `minio_name`, and is also in `extra_groups`.
-    fn user_with_rights_of(
+    fn build_user_inheriting_rights(
         &mut self,
         iam_name: &str,
         minio_name: &str,
@@ -487,16 +499,19 @@ impl<'a> ImportPlanner<'a> {
         Ok(user)
     }
 
-    /// If the policy `name` refers to the requester's user name, adds a copy of the policy that
+    /// If the policy `policy_name` refers to the requester's user name, adds a copy of the policy that
     /// reads the user name from the [`USER_NAME_TAG`] tag.
     ///
     /// Call this before the entry being planned makes any changes. The copy is planned as a
     /// separate entry, which would take over any changes already in `self.current_step`.
-    fn add_principal_tag_policy(&mut self, name: &'a str) {
-        let Some(policy) = self.export.policies.get(name) else {
+    fn add_principal_tag_policy(&mut self, policy_name: &'a str) {
+        let Some(policy) = self.export.policies.get(policy_name) else {
             return;
         };
-        let Some(arn) = self.policy_arns.get(&(name, UserNameSource::IamName)) else {
+        let Some(arn) = self
+            .policy_arns
+            .get(&(policy_name, UserNameSource::IamName))
+        else {
             return;
         };
         let iam_name = format!(
@@ -515,7 +530,7 @@ impl<'a> ImportPlanner<'a> {
                 )?;
                 planner
                     .policy_arns
-                    .insert((name, UserNameSource::PrincipalTag), arn);
+                    .insert((policy_name, UserNameSource::PrincipalTag), arn);
                 Ok(())
             });
         }
@@ -651,35 +666,41 @@ impl<'a> ImportPlanner<'a> {
     }
 
     fn new_entity(&self, id_prefix: &str, name: &str) -> Entity {
-        let id = Alphanumeric.sample_string(&mut rand::rng(), 17);
+        let random_id_suffix = Alphanumeric.sample_string(&mut rand::rng(), 17);
         Entity {
             name: name.to_owned(),
             path: "/".to_owned(),
-            id: format!("{id_prefix}{}", id.to_ascii_uppercase()),
+            id: format!("{id_prefix}{}", random_id_suffix.to_ascii_uppercase()),
             created_s: self.now_s,
             ..Entity::default()
         }
     }
 
-    /// Reserves and returns an IAM name for a MinIO name. Generates a different name if `name`:
+    /// Reserves and returns an IAM name for a MinIO name. Generates a different name if `minio_name`:
     /// - is invalid in IAM;
     /// - has a suffix that generated policies use (`+boundary` or `+minio-user`); or
     /// - is already reserved, which can happen because IAM ignores case and MinIO does not.
-    fn reserve_iam_name<D: Document>(&mut self, name: &str, notes: &mut Vec<String>) -> String {
-        let lowercase_name = name.to_ascii_lowercase();
+    fn reserve_iam_name<D: Document>(
+        &mut self,
+        minio_name: &str,
+        notes: &mut Vec<String>,
+    ) -> String {
+        let lowercase_name = minio_name.to_ascii_lowercase();
         let has_reserved_suffix = lowercase_name
             .rsplit_once('+')
             .is_some_and(|(_, suffix)| suffix == "boundary" || suffix == USER_NAME_TAG);
-        if is_valid_user_name(name)
+        if is_valid_user_name(minio_name)
             && !has_reserved_suffix
-            && self.reserved_document_keys.insert(document_key::<D>(name))
+            && self
+                .reserved_document_keys
+                .insert(document_key::<D>(minio_name))
         {
-            return name.to_owned();
+            return minio_name.to_owned();
         }
         let replace_invalid = |c: char| if c.is_ascii_alphanumeric() { c } else { '-' };
-        let sanitized_prefix: String = name.chars().take(48).map(replace_invalid).collect();
+        let sanitized_prefix: String = minio_name.chars().take(48).map(replace_invalid).collect();
         let mut name_crc = flate2::Crc::new();
-        name_crc.update(name.as_bytes());
+        name_crc.update(minio_name.as_bytes());
         let mut iam_name = format!("{sanitized_prefix}-{:08x}", name_crc.sum());
         while !self
             .reserved_document_keys
@@ -693,8 +714,8 @@ impl<'a> ImportPlanner<'a> {
     }
 }
 
-fn conflict_error(kind: &str, name: &str) -> anyhow::Error {
+fn conflict_error(entity_kind: &str, name: &str) -> anyhow::Error {
     anyhow!(
-        "a different {kind} named {name} already exists in this cluster; delete or rename it, and import again"
+        "a different {entity_kind} named {name} already exists in this cluster; delete or rename it, and import again"
     )
 }

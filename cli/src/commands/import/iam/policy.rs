@@ -69,16 +69,23 @@ struct StatementElement {
 }
 
 impl StatementElement {
-    fn new(plain: Option<&OneOrMany<String>>, negated: Option<&OneOrMany<String>>) -> Result<Self> {
-        let [plain, negated] =
-            [plain, negated].map(|list| list.map(OneOrMany::as_slice).unwrap_or_default());
+    fn new(
+        plain_list: Option<&OneOrMany<String>>,
+        negated_list: Option<&OneOrMany<String>>,
+    ) -> Result<Self> {
+        let [plain_patterns, negated_patterns] = [plain_list, negated_list]
+            .map(|list| list.map(OneOrMany::as_slice).unwrap_or_default());
         ensure!(
-            plain.is_empty() || negated.is_empty(),
+            plain_patterns.is_empty() || negated_patterns.is_empty(),
             "the statement has both an element and its negation, such as Action and NotAction"
         );
         Ok(Self {
-            patterns: plain.iter().chain(negated).cloned().collect(),
-            is_negated: !negated.is_empty(),
+            patterns: plain_patterns
+                .iter()
+                .chain(negated_patterns)
+                .cloned()
+                .collect(),
+            is_negated: !negated_patterns.is_empty(),
         })
     }
 
@@ -117,10 +124,11 @@ pub(super) fn translate(policy: &Value, user_name_key: &str) -> Result<Translate
     let minio_statements = minio_statements
         .as_slice()
         .iter()
-        .filter(|json| !json.is_null());
-    for (statement_number, json) in (1..).zip(minio_statements) {
+        .filter(|statement_json| !statement_json.is_null());
+    for (statement_number, statement_json) in (1..).zip(minio_statements) {
         let error_context = || format!("statement {statement_number} is invalid");
-        let minio_statement = MinioStatement::deserialize(json).with_context(error_context)?;
+        let minio_statement =
+            MinioStatement::deserialize(statement_json).with_context(error_context)?;
         let mut translator = StatementTranslator {
             effect: minio_statement.effect,
             user_name_key,
@@ -406,7 +414,7 @@ impl StatementTranslator<'_> {
         let mut conditions = Conditions::new();
         for (operator, values_by_key) in minio_conditions.into_iter().flatten() {
             for (key, values) in values_by_key {
-                let translated =
+                let translated_condition =
                     self.translate_condition(operator, key, values)
                         .filter(|(key, _)| {
                             // Both `USER_NAME_CONDITION_KEYS` translate to the same condition key.
@@ -416,7 +424,7 @@ impl StatementTranslator<'_> {
                                 .get(operator)
                                 .is_none_or(|existing| !existing.contains_key(key))
                         });
-                if let Some((key, values)) = translated {
+                if let Some((key, values)) = translated_condition {
                     let translated_values_by_key = conditions.entry(operator.clone()).or_default();
                     translated_values_by_key.insert(key, values);
                     continue;
@@ -469,15 +477,15 @@ impl StatementTranslator<'_> {
     /// Translates the policy variables in `text`. Returns `None` if one has no equivalent.
     fn translate_variables(&self, text: &str) -> Option<String> {
         let mut parts = text.split("${");
-        let mut translated = parts.next()?.to_owned();
+        let mut translated_text = parts.next()?.to_owned();
         for part in parts {
             let (key, rest) = part.split_once('}')?;
             if !USER_NAME_CONDITION_KEYS.contains(&key) {
                 return None;
             }
-            translated += &format!("${{{}}}{rest}", self.user_name_key);
+            translated_text += &format!("${{{}}}{rest}", self.user_name_key);
         }
-        Some(translated)
+        Some(translated_text)
     }
 }
 
@@ -591,35 +599,35 @@ mod tests {
             (build_statement("Allow", "*", "*"), true),
             (all_but_put, true),
         ] {
-            let policy = translate_statements(&[minio_statement]);
-            assert_eq!(allows(&policy, "s3:GetObject", "data/a"), allows_s3);
+            let translation = translate_statements(&[minio_statement]);
+            assert_eq!(allows(&translation, "s3:GetObject", "data/a"), allows_s3);
             for action in ["iam:CreateUser", "tenfour:UpdateCluster", "kms:Decrypt"] {
-                assert!(!allows(&policy, action, "data"), "{action}");
+                assert!(!allows(&translation, action, "data"), "{action}");
             }
-            assert_eq!(policy.notes.len(), 1);
+            assert_eq!(translation.notes.len(), 1);
         }
     }
 
     #[test]
     fn s3_wildcard_does_not_allow_operations_unknown_to_minio() {
-        let policy = translate_statements(&[build_statement("Allow", "s3:*", "data/*")]);
-        assert!(allows(&policy, "s3:DeleteObjectVersion", "data/a"));
-        assert!(allows(&policy, "s3:PutBucketCORS", "data"));
-        assert!(!allows(&policy, "s3:PutObjectAcl", "data/a"));
+        let translation = translate_statements(&[build_statement("Allow", "s3:*", "data/*")]);
+        assert!(allows(&translation, "s3:DeleteObjectVersion", "data/a"));
+        assert!(allows(&translation, "s3:PutBucketCORS", "data"));
+        assert!(!allows(&translation, "s3:PutObjectAcl", "data/a"));
         for setting in ["Acl", "Logging", "OwnershipControls", "PublicAccessBlock"] {
             let action = format!("s3:PutBucket{setting}");
-            assert!(!allows(&policy, &action, "data"), "{action}");
+            assert!(!allows(&translation, &action, "data"), "{action}");
         }
     }
 
     #[test]
     fn bucket_name_wildcards_do_not_widen_access() {
-        let policy = translate_statements(&[build_statement("Allow", "s3:*", "*-logs/*")]);
-        assert!(allows(&policy, "s3:ListBucket", "web-logs"));
-        assert!(allows(&policy, "s3:GetObjectVersion", "web-logs/a"));
-        assert!(!allows(&policy, "s3:GetObject", "secret/web-logs"));
-        let policy = translate_statements(&[build_statement("Allow", "s3:*", "*-logs")]);
-        assert!(!allows(&policy, "s3:DeleteBucket", "web-logs"));
+        let translation = translate_statements(&[build_statement("Allow", "s3:*", "*-logs/*")]);
+        assert!(allows(&translation, "s3:ListBucket", "web-logs"));
+        assert!(allows(&translation, "s3:GetObjectVersion", "web-logs/a"));
+        assert!(!allows(&translation, "s3:GetObject", "secret/web-logs"));
+        let translation = translate_statements(&[build_statement("Allow", "s3:*", "*-logs")]);
+        assert!(!allows(&translation, "s3:DeleteBucket", "web-logs"));
     }
 
     #[test]
@@ -634,9 +642,9 @@ mod tests {
                 "Resource",
             ),
         ] {
-            let policy = translate_statements(&[minio_statement]);
-            assert!(!allows(&policy, "s3:GetObject", "data/a"));
-            assert_eq!(policy.notes.len(), 1);
+            let translation = translate_statements(&[minio_statement]);
+            assert!(!allows(&translation, "s3:GetObject", "data/a"));
+            assert_eq!(translation.notes.len(), 1);
         }
     }
 
@@ -656,11 +664,11 @@ mod tests {
                 "Resource",
             ),
         ] {
-            let policy =
+            let translation =
                 translate_statements(&[build_statement("Allow", "s3:*", "*"), minio_statement]);
-            assert!(!allows(&policy, "s3:GetObject", "data/web-logs"));
-            assert!(allows(&policy, "s3:PutObject", "data/web-logs"));
-            assert_eq!(policy.notes.len(), 1);
+            assert!(!allows(&translation, "s3:GetObject", "data/web-logs"));
+            assert!(allows(&translation, "s3:PutObject", "data/web-logs"));
+            assert_eq!(translation.notes.len(), 1);
         }
     }
 
@@ -673,26 +681,26 @@ mod tests {
         ] {
             // Check that the `Deny` overrides an `Allow` for everything, which another policy of
             // the same user might contain.
-            let mut policy = translate_statements(&[deny]);
-            let policy_json: Value = serde_json::from_str(&policy.text).unwrap();
+            let mut translation = translate_statements(&[deny]);
+            let policy_json: Value = serde_json::from_str(&translation.text).unwrap();
             let mut statements = policy_json["Statement"].as_array().unwrap().clone();
             statements.push(build_statement("Allow", "s3:*", "*"));
-            policy.text = policy_text(&statements);
-            assert!(!allows(&policy, "s3:PutBucketAcl", "data"));
-            assert!(allows(&policy, "s3:GetObject", "data/a"));
-            assert!(allows(&policy, "s3:PutBucketAcl", "other"));
+            translation.text = policy_text(&statements);
+            assert!(!allows(&translation, "s3:PutBucketAcl", "data"));
+            assert!(allows(&translation, "s3:GetObject", "data/a"));
+            assert!(allows(&translation, "s3:PutBucketAcl", "other"));
         }
     }
 
     #[test]
     fn userid_variable_resolves_to_user_name() {
-        let policy = translate_statements(&[build_statement(
+        let translation = translate_statements(&[build_statement(
             "Allow",
             "s3:GetObject",
             "home/${aws:userid}/*",
         )]);
-        assert!(allows(&policy, "s3:GetObject", "home/alice/a"));
-        assert!(!allows(&policy, "s3:GetObject", "home/bob/a"));
+        assert!(allows(&translation, "s3:GetObject", "home/alice/a"));
+        assert!(!allows(&translation, "s3:GetObject", "home/bob/a"));
     }
 
     #[test]

@@ -19,8 +19,8 @@ fn minio_user_json() -> Value {
     json!({ "secretKey": "secret12", "status": "enabled" })
 }
 
-fn service_account_json(parent: &str) -> Value {
-    json!({ "parent": parent, "secretKey": "secret12", "status": "on", "expiration": "1970-01-01T00:00:00Z" })
+fn service_account_json(parent_name: &str) -> Value {
+    json!({ "parent": parent_name, "secretKey": "secret12", "status": "on", "expiration": "1970-01-01T00:00:00Z" })
 }
 
 /// Returns an export in which the user `alice` has read access through her group, and owns the
@@ -66,8 +66,8 @@ fn apply_identity_change(change: IdentityChange, config: &mut Config) {
 }
 
 fn names_with_outcome(entries: &[EntryReport], outcome: EntryOutcome) -> Vec<&str> {
-    let items = entries.iter().filter(|item| item.outcome == outcome);
-    items.map(|item| item.name.as_str()).collect()
+    let matching_entries = entries.iter().filter(|entry| entry.outcome == outcome);
+    matching_entries.map(|entry| entry.name.as_str()).collect()
 }
 
 fn may_read(config: &Config, access_key: &str, current_time: &str) -> bool {
@@ -114,7 +114,7 @@ fn conflicting_entities_are_unchanged_and_their_dependents_are_skipped() {
     let mut config = Config::default();
     plan_and_apply(&sample_export(), &mut config);
     let config_before = config.clone();
-    for (json_pointer, value, expected_skipped) in [
+    for (json_pointer, value, expected_skipped_names) in [
         (
             "/policies/read",
             policy_allowing("s3:*"),
@@ -137,7 +137,7 @@ fn conflicting_entities_are_unchanged_and_their_dependents_are_skipped() {
         *export.pointer_mut(json_pointer).unwrap() = value;
         assert_eq!(
             names_with_outcome(&plan_and_apply(&export, &mut config), EntryOutcome::Skipped),
-            expected_skipped
+            expected_skipped_names
         );
         assert_eq!(config, config_before, "{json_pointer}");
     }

@@ -147,7 +147,7 @@ fn get_request(path: &str, token: &str) -> TestRequest {
 fn assert_served_over_rdma(
     response: &TestResponse,
     expected_rdma_status: &str,
-    expected_bytes: usize,
+    expected_byte_count: usize,
 ) {
     let header = |name: &str| response.headers[name].to_str().unwrap();
     assert_eq!(
@@ -156,7 +156,7 @@ fn assert_served_over_rdma(
     );
     assert_eq!(
         header("x-amz-rdma-bytes-transferred"),
-        expected_bytes.to_string()
+        expected_byte_count.to_string()
     );
     assert!(header("x-tenfour-transport").starts_with("http+verbs"));
     assert!(response.body.as_ref().unwrap().is_empty());
@@ -378,11 +378,11 @@ mod ethernet {
         let counters = server.token_service.counters();
         assert_eq!(counters.puts.load(Ordering::Relaxed), 5);
         assert_eq!(counters.gets.load(Ordering::Relaxed), 5);
-        let client = DcClient::start_with_default_key(b"hello world");
+        let sender = DcClient::start_with_default_key(b"hello world");
         // Test a range GET, a part upload, and the older token format. A token in that format ends
         // with an extra address and length, which select part of the registered memory.
         assert_served_over_rdma(
-            &send_ok(rdma_put_request("/photos/k", &client.token), &server).await,
+            &send_ok(rdma_put_request("/photos/k", &sender.token), &server).await,
             "200",
             11,
         );
@@ -406,8 +406,8 @@ mod ethernet {
             .1,
             "InvalidRDMAToken"
         );
-        let base_address = u64::from_str_radix(&client.token[..16], 16).unwrap();
-        let subrange_token = format!("{}:{:016x}:{:016x}", client.token, base_address + 6, 4);
+        let base_address = u64::from_str_radix(&sender.token[..16], 16).unwrap();
+        let subrange_token = format!("{}:{:016x}:{:016x}", sender.token, base_address + 6, 4);
         assert_served_over_rdma(
             &send_ok(rdma_put_request("/photos/part", &subrange_token), &server).await,
             "200",
@@ -421,21 +421,21 @@ mod ethernet {
         let response = send_ok(
             rdma_put_request(
                 &format!("/photos/parts?partNumber=1&uploadId={upload_id}"),
-                &client.token,
+                &sender.token,
             ),
             &server,
         )
         .await;
         assert_served_over_rdma(&response, "200", 11);
         let bad_checksum_put =
-            rdma_put_request("/photos/k", &client.token).header("x-amz-checksum-crc32", "AAAAAA==");
+            rdma_put_request("/photos/k", &sender.token).header("x-amz-checksum-crc32", "AAAAAA==");
         assert_eq!(
             status_error_and_reply(&bad_checksum_put.send(server.address).await).1,
             "BadDigest"
         );
         // If a request has both a body and a token, the body is used.
         let request_with_body = TestRequest::new("PUT", "/photos/both", ALICE)
-            .header(TOKEN_HEADER, &client.token)
+            .header(TOKEN_HEADER, &sender.token)
             .body("by http");
         assert_eq!(
             send_ok(request_with_body, &server).await.headers["x-amz-rdma-reply"],
@@ -445,7 +445,7 @@ mod ethernet {
             read_over_http(&server, "/photos/both").await.unwrap(),
             b"by http"
         );
-        client.stop();
+        sender.stop();
         receiver.stop();
         wait_until_idle(&server).await;
         server.stop().await;
@@ -655,9 +655,9 @@ mod ethernet {
                 .map(|(i, client)| rdma_put_request(&format!("/photos/{i}"), &client.token));
             send_all_ok(&server, put_requests.collect()).await;
             // Each client reads its neighbour's object.
-            let gets = clients.iter().enumerate();
-            let get_requests =
-                gets.map(|(i, client)| get_request(&format!("/photos/{}", i ^ 1), &client.token));
+            let numbered_clients = clients.iter().enumerate();
+            let get_requests = numbered_clients
+                .map(|(i, client)| get_request(&format!("/photos/{}", i ^ 1), &client.token));
             send_all_ok(&server, get_requests.collect()).await;
         }
         for (i, client) in clients.into_iter().enumerate() {
@@ -762,15 +762,15 @@ mod cuobject {
             memory_file.write_all(bytes).unwrap();
             let program = std::env::var_os(CLIENT_PATH_ENV)
                 .expect("TENFOUR_DC_CLIENT must be the path of the client program that tools/check-cuobject builds");
-            let process = Command::new(program)
+            let spawn_result = Command::new(program)
                 .arg(memory_file.path())
                 .stdin(Stdio::piped())
                 .stdout(Stdio::piped())
                 .spawn();
-            let mut process = process.unwrap();
-            let stdout = BufReader::new(process.stdout.take().unwrap());
+            let mut spawn_result = spawn_result.unwrap();
+            let stdout = BufReader::new(spawn_result.stdout.take().unwrap());
             Self {
-                process,
+                process: spawn_result,
                 stdout,
                 memory_file,
             }

@@ -39,18 +39,18 @@ pub struct GroupLocations {
 impl GroupLocations {
     /// Returns whether the replica hosts the group. Also returns true if the group's location is
     /// unknown.
-    pub fn may_host(&self, group: MetaGroupId, replica_id: u64) -> bool {
+    pub fn may_host(&self, group_id: MetaGroupId, replica_id: u64) -> bool {
         self.groups
-            .get(&group)
+            .get(&group_id)
             .is_none_or(|location| location.voter_ids.contains(&replica_id))
     }
 
     /// Whether the group is known to be hosted only by other replicas, and is not moving to
     /// `replica_id`.
-    pub fn is_hosted_elsewhere(&self, group: MetaGroupId, replica_id: u64) -> bool {
+    pub fn is_hosted_elsewhere(&self, group_id: MetaGroupId, replica_id: u64) -> bool {
         let is_incoming = |group_move: &GroupMove| {
-            group_move.group == group && group_move.destination_replica == replica_id
+            group_move.group == group_id && group_move.destination_replica == replica_id
         };
-        !self.may_host(group, replica_id) && !self.current_move.as_ref().is_some_and(is_incoming)
+        !self.may_host(group_id, replica_id) && !self.current_move.as_ref().is_some_and(is_incoming)
     }
 }

@@ -22,17 +22,17 @@ pub struct SplitHistory {
 }
 
 impl SplitHistory {
-    /// Returns `group` and all groups split from it, directly or indirectly. A row that was first
-    /// committed to `group` may now be in any of them.
-    pub fn with_descendants(&self, group: MetaGroupId) -> Vec<MetaGroupId> {
-        let mut groups = vec![group];
+    /// Returns `group_id` and all groups split from it, directly or indirectly. A row that was first
+    /// committed to `group_id` may now be in any of them.
+    pub fn with_descendants(&self, group_id: MetaGroupId) -> Vec<MetaGroupId> {
+        let mut group_ids = vec![group_id];
         // One pass suffices, because a child has a higher group id than its parent.
         for (child, parent) in &self.parents {
-            if groups.contains(parent) {
-                groups.push(*child);
+            if group_ids.contains(parent) {
+                group_ids.push(*child);
             }
         }
-        groups
+        group_ids
     }
 }
 

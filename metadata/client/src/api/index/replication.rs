@@ -121,13 +121,13 @@ pub enum QueueChange {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum TaskChange {
     /// Claims a pending task for a gateway, or renews the claim. Stores `attempt` in the task if
-    /// the task's current value equals `expected_attempt`. Otherwise fails with
+    /// the task's current value equals `expected_claim`. Otherwise fails with
     /// `PreconditionFailed`.
     Claim {
         /// The expected [`Task::revision`]; `None` when a claim is being renewed.
-        revision: Option<u64>,
-        expected_attempt: Option<Attempt>,
-        attempt: Attempt,
+        expected_revision: Option<u64>,
+        expected_claim: Option<TaskClaim>,
+        claim: TaskClaim,
     },
     /// Records that the destination has the version, with its attributes as of `revision`. If the
     /// attributes have changed since, the task stays pending.
@@ -149,7 +149,7 @@ pub enum TaskChange {
 /// A gateway's claim on a task. It also holds the state that another gateway needs to take over an
 /// interrupted transfer.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Attempt {
+pub struct TaskClaim {
     /// The metadata lease of the gateway that is sending the version. It identifies that gateway's
     /// session.
     pub holder_lease: LeaseId,
@@ -173,7 +173,7 @@ pub struct Task {
     pub pending_since_ms: u64,
     /// Changes whenever the version's tags, retention or legal hold do.
     pub revision: u64,
-    pub attempt: Option<Attempt>,
+    pub claim: Option<TaskClaim>,
     /// Why the task failed; empty while it is pending.
     pub error: String,
 }
@@ -236,7 +236,7 @@ impl ReplicationBacklog {
 
 /// A backlog, with its bucket and its age.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct BacklogView {
+pub struct BucketBacklog {
     pub bucket: BucketId,
     pub backlog: ReplicationBacklog,
     /// The lowest [`Task::pending_since_ms`] of the pending tasks.

@@ -8,7 +8,7 @@ use super::Part;
 use super::import::{ImportProgress, ImportState};
 use super::lifecycle::LifecycleScanProgress;
 use super::repack::RepackPage;
-use super::replication::{BacklogView, TaskPage};
+use super::replication::{BucketBacklog, TaskPage};
 use super::restripe::ShapeCounts;
 use super::usage::BucketUsage;
 use super::versions::{EventPage, VersionPage};
@@ -76,7 +76,7 @@ pub enum IndexResponse {
     /// One entry per requested key, in order. The list is truncated if it would not fit in the
     /// message.
     Objects(Vec<Option<ObjectView>>),
-    ReplicationBacklogs(Vec<BacklogView>),
+    ReplicationBacklogs(Vec<BucketBacklog>),
     ReplicationTasks(TaskPage),
     ImportState(ImportState),
     ImportProgress(Option<Box<ImportProgress>>),

@@ -152,7 +152,7 @@ pub struct EventBacklog {
 
 /// A request for one page of a version listing.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct VersionsRequest {
+pub struct ListVersionsRequest {
     pub bucket: BucketId,
     pub prefix: String,
     /// Keys that contain the delimiter after the prefix are rolled up into common prefixes.

@@ -124,10 +124,10 @@ impl ReadTicket {
     /// ticket protects the data that is visible at that index.
     pub(super) fn repin(&mut self, group: MetaGroupId, log_index: u64) {
         let mut state = self.lease.inner.state.lock();
-        state.group_state_mut(group).pin(log_index);
+        state.group_state_mut(group).pin_log_index(log_index);
         state
             .group_state_mut(self.group)
-            .unpin(self.pinned_log_index);
+            .unpin_log_index(self.pinned_log_index);
         (self.group, self.pinned_log_index) = (group, log_index);
     }
 }
@@ -145,7 +145,7 @@ impl Clone for ReadTicket {
         } = self;
         let mut state = lease.inner.state.lock();
         state.read_numbers.add_ref(*read_number);
-        state.group_state_mut(*group).pin(*log_index);
+        state.group_state_mut(*group).pin_log_index(*log_index);
         drop(state);
         Self {
             read_number: *read_number,
@@ -162,7 +162,7 @@ impl Drop for ReadTicket {
         state.read_numbers.release(self.read_number);
         state
             .group_state_mut(self.group)
-            .unpin(self.pinned_log_index);
+            .unpin_log_index(self.pinned_log_index);
         state.has_newly_finished_operations = true;
     }
 }

@@ -49,12 +49,12 @@ struct QuotaAllocation {
 }
 
 impl QuotaAllocation {
-    fn new(responses: Vec<(MetaGroupId, Vec<BucketUsage>)>) -> Self {
+    fn new(usages_by_group: Vec<(MetaGroupId, Vec<BucketUsage>)>) -> Self {
         let first_usage = |(group, bucket_usages): (MetaGroupId, Vec<BucketUsage>)| {
             (group, bucket_usages.first().copied().unwrap_or_default())
         };
         let usage_by_group: Vec<(MetaGroupId, BucketUsage)> =
-            responses.into_iter().map(first_usage).collect();
+            usages_by_group.into_iter().map(first_usage).collect();
         let share_revision = usage_by_group
             .iter()
             .map(|(_, usage)| usage.share_revision)
@@ -120,7 +120,7 @@ impl Metadata {
     /// Reads the bucket's share and usage in each group. Polls until all groups have the same share
     /// revision, or `CONVERGENCE_TIMEOUT` has passed. Returns `None` while the bucket's usage is
     /// still being counted.
-    async fn latest_allocation(
+    async fn wait_for_converged_allocation(
         &self,
         bucket_id: BucketId,
     ) -> Result<Option<QuotaAllocation>, MetadataError> {
@@ -151,9 +151,9 @@ impl Metadata {
         mut quota: Quota,
         extra_demand: Option<(MetaGroupId, Usage)>,
     ) -> Result<QuotaCheck, MetadataError> {
-        let (requesting_group, extra_usage_needed) = extra_demand.unwrap_or_default();
+        let (requesting_group, requested_usage) = extra_demand.unwrap_or_default();
         for _ in 0..ALLOCATION_STEPS_MAX {
-            let Some(allocation) = self.latest_allocation(bucket_id).await? else {
+            let Some(allocation) = self.wait_for_converged_allocation(bucket_id).await? else {
                 return Ok(QuotaCheck::NotCounted);
             };
             let QuotaAllocation {
@@ -185,19 +185,20 @@ impl Metadata {
                 .iter()
                 .position(|(group, _)| *group == requesting_group)
                 .unwrap_or(0);
-            let next_step_for_resource = |resource_limit,
-                                          select_resource: fn(&BucketUsage) -> UsageAndShare,
-                                          needed_amount| {
-                let group_quotas: Vec<UsageAndShare> = usage_by_group
-                    .iter()
-                    .map(|(_, usage)| select_resource(usage))
-                    .collect();
-                plan::next_step(
-                    resource_limit,
-                    &group_quotas,
-                    (requesting_group_index, needed_amount),
-                )
-            };
+            let next_step_for_resource =
+                |resource_limit,
+                 select_resource: fn(&BucketUsage) -> UsageAndShare,
+                 requested_amount| {
+                    let group_quotas: Vec<UsageAndShare> = usage_by_group
+                        .iter()
+                        .map(|(_, usage)| select_resource(usage))
+                        .collect();
+                    plan::next_step(
+                        resource_limit,
+                        &group_quotas,
+                        (requesting_group_index, requested_amount),
+                    )
+                };
             let select_objects = |usage: &BucketUsage| UsageAndShare {
                 used: usage.used.objects,
                 share: usage.share.max_objects,
@@ -207,12 +208,8 @@ impl Metadata {
                 share: usage.share.max_bytes,
             };
             let steps = (
-                next_step_for_resource(
-                    quota.max_objects,
-                    select_objects,
-                    extra_usage_needed.objects,
-                ),
-                next_step_for_resource(quota.max_bytes, select_bytes, extra_usage_needed.bytes),
+                next_step_for_resource(quota.max_objects, select_objects, requested_usage.objects),
+                next_step_for_resource(quota.max_bytes, select_bytes, requested_usage.bytes),
             );
             let (objects_step, bytes_step) = match steps {
                 (AllocationStep::InsufficientQuota, _) | (_, AllocationStep::InsufficientQuota) => {
@@ -272,7 +269,7 @@ impl Metadata {
         match self
             .cluster_command(ClusterCommand::DistributeQuota {
                 bucket,
-                quota: *quota,
+                expected_quota: *quota,
                 expected_revision,
                 shares,
             })

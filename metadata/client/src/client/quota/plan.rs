@@ -63,12 +63,12 @@ pub(super) fn next_step(
     let unallocated_quota = quota
         .checked_sub(saturating_sum(group_quotas.iter().map(capacity_of)))
         .filter(|_| all_groups_have_shares);
-    let headroom = group_quotas
+    let requesting_group_headroom = group_quotas
         .get(requesting_group_index)
         .map_or(u64::MAX, |group_quota| {
             capacity_of(group_quota) - group_quota.used
         });
-    let shortfall = requested_amount.saturating_sub(headroom);
+    let shortfall = requested_amount.saturating_sub(requesting_group_headroom);
     let set_shares_step = |share_for: &dyn Fn(usize, &UsageAndShare) -> u64| {
         AllocationStep::SetShares(
             group_quotas

@@ -51,11 +51,13 @@ impl GroupLiveness {
         else {
             return false;
         };
-        let peers = self
+        let peer_links = self
             .heartbeat_recipients(&metrics)
             .filter(|_| Level::process_max() >= GROUP_HEARTBEATS_LEVEL);
-        let Some(peers) = peers else { return false };
-        let majority_probe = self.probe_majority(vote, (metrics.id, membership), &peers);
+        let Some(peer_links) = peer_links else {
+            return false;
+        };
+        let majority_probe = self.probe_majority(vote, (metrics.id, membership), &peer_links);
         let is_confirmed = timeout(self.heartbeat_interval, majority_probe)
             .await
             .unwrap_or(false);
@@ -78,11 +80,12 @@ impl GroupLiveness {
         &self,
         vote: Vote,
         (own_id, membership): (u64, &Membership<u64, Replica>),
-        peers: &PeerLinkList,
+        peer_links: &PeerLinkList,
     ) -> bool {
         let last_quorum = self.last_read_index_quorum.lock().clone();
-        let (preferred_peers, mut other_peers): (Vec<_>, Vec<_>) =
-            peers.iter().partition(|(id, _)| last_quorum.contains(id));
+        let (preferred_peers, mut other_peers): (Vec<_>, Vec<_>) = peer_links
+            .iter()
+            .partition(|(id, _)| last_quorum.contains(id));
         let mut pending_probes = FuturesUnordered::new();
         for (id, link) in preferred_peers {
             pending_probes.push(self.probe_follower(vote, *id, link));

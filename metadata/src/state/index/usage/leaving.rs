@@ -8,8 +8,8 @@
 //! backfill has covered.
 
 use super::{
-    UsageBackfillProgress, UsageByBucket, UsageRow, load_progress_by_tag, successor_key,
-    sum_upload_usage, sum_version_usage,
+    UsageBackfillProgress, UsageByBucket, UsageRow, backfill_resume_key,
+    load_backfill_progress_row, sum_upload_usage, sum_version_usage,
 };
 use crate::state::index::ObjectGroupTxn;
 use crate::state::index::slots::LeavingKeys;
@@ -22,7 +22,7 @@ use tenfour_metadata_client::api::index::{
 use tenfour_types::BucketId;
 
 fn load_backfill_progress(table: &dyn Table) -> Result<Option<UsageBackfillProgress>, TableError> {
-    load_progress_by_tag(table, tag::LEAVING_BACKFILL_PROGRESS)
+    load_backfill_progress_row(table, tag::LEAVING_BACKFILL_PROGRESS)
 }
 
 /// Whether all rows of the leaving keys have been counted.
@@ -32,7 +32,7 @@ pub(in crate::state::index) fn is_backfill_complete(table: &dyn Table) -> Result
 
 /// Starts counting the usage of the leaving keys, from zero.
 pub(in crate::state::index) fn start_backfill(table: &mut dyn TableMut) -> Result<(), TableError> {
-    clear(table)?;
+    clear_leaving_usage(table)?;
     rows::put(
         table,
         Space::State,
@@ -42,7 +42,9 @@ pub(in crate::state::index) fn start_backfill(table: &mut dyn TableMut) -> Resul
 }
 
 /// Discards the usage counted for the leaving keys, and the backfill's progress.
-pub(in crate::state::index) fn clear(table: &mut dyn TableMut) -> Result<(), TableError> {
+pub(in crate::state::index) fn clear_leaving_usage(
+    table: &mut dyn TableMut,
+) -> Result<(), TableError> {
     for (bucket, _) in load_all_leaving_usage(table)? {
         table.remove(
             Space::State,
@@ -160,12 +162,18 @@ pub(in crate::state::index) fn backfill_next_batch(
     };
     let should_count = |row: UsageRow<'_>| is_leaving(&leaving_keys, row);
     let (batch_usage, new_progress): (UsageByBucket, UsageBackfillProgress) = match progress {
-        UsageBackfillProgress::Versions(last_key) => {
-            sum_version_usage(txn.table, &successor_key(last_key), max_rows, &should_count)?
-        }
-        UsageBackfillProgress::Uploads(last_key) => {
-            sum_upload_usage(txn.table, &successor_key(last_key), max_rows, &should_count)?
-        }
+        UsageBackfillProgress::Versions(last_key) => sum_version_usage(
+            txn.table,
+            &backfill_resume_key(last_key),
+            max_rows,
+            &should_count,
+        )?,
+        UsageBackfillProgress::Uploads(last_key) => sum_upload_usage(
+            txn.table,
+            &backfill_resume_key(last_key),
+            max_rows,
+            &should_count,
+        )?,
         UsageBackfillProgress::Complete => return Ok(Ok(IndexSuccess::Done)),
     };
     for (bucket, usage) in batch_usage {
@@ -259,7 +267,7 @@ pub(in crate::state::index) fn adopt_child_usage(
     for (bucket, usage) in load_all_leaving_usage(table)? {
         super::save_bucket_usage(table, bucket, &usage)?;
     }
-    clear(table)
+    clear_leaving_usage(table)
 }
 
 /// Resets the usage of the whole group to zero, and restarts the backfill of all its keys. Needed
@@ -267,7 +275,7 @@ pub(in crate::state::index) fn adopt_child_usage(
 pub(in crate::state::index) fn restart_usage_backfill(
     table: &mut dyn TableMut,
 ) -> Result<(), TableError> {
-    clear(table)?;
+    clear_leaving_usage(table)?;
     for (bucket, stored_usage) in super::load_all_usage(table, tag::USAGE)? {
         super::save_bucket_usage(
             table,

@@ -44,7 +44,7 @@ async fn idle_connection_detects_loss_of_peer_host() {
     let accept_future = async {
         let request = listener.accept().await.unwrap();
         let (session, setup_request, pending_connection) = accept_and_authenticate(
-            server_domain.local_context(),
+            server_domain.local_end(),
             server_domain.devices().unwrap(),
             request,
             &cluster_key,
@@ -52,7 +52,7 @@ async fn idle_connection_detects_loss_of_peer_host() {
         .await
         .unwrap();
         let server_link = accept_setup_request(
-            server_domain.local_context(),
+            server_domain.local_end(),
             pending_connection,
             session,
             setup_request,
@@ -147,7 +147,7 @@ async fn deferred_credits_are_returned_when_queue_drains() {
     for _ in 0..230 {
         sender.send(Bytes::new()).await.unwrap();
     }
-    receiver_link.cq_reservation.queue.poll_all();
+    receiver_link.cq_reservation.shared_queue.poll_all();
     while std::mem::replace(&mut receiver_link.state.lock().is_posting, true) {
         sleep(Duration::from_millis(1)).await;
     }

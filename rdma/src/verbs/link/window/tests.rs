@@ -43,13 +43,13 @@ async fn connect_two_domains(tunables: Tunables) -> ([Domain; 2], [Connection; 2
             .await
             .unwrap()
     };
-    let (local_end, remote_end) = tokio::join!(
+    let (local_connection, remote_connection) = tokio::join!(
         local_domain.connect(&endpoint, ConnectOptions::default()),
         accept_future
     );
     (
         [local_domain, remote_domain],
-        [local_end.unwrap(), remote_end],
+        [local_connection.unwrap(), remote_connection],
     )
 }
 
@@ -63,17 +63,17 @@ fn filled_buffer(domain: &Domain, fill_byte: u8) -> Buffer {
 /// writes the first and reads the second. Each grant is revoked after use.
 async fn run_write_and_read(
     [local_domain, remote_domain]: &[Domain; 2],
-    [local_end, remote_end]: &[Connection; 2],
+    [local_connection, remote_connection]: &[Connection; 2],
     fill_byte: u8,
 ) {
-    let grant = local_end
+    let grant = local_connection
         .grant_write(
             filled_buffer(local_domain, 0),
             0..BUFFER_BYTES,
             GRANT_TTL_UNLIMITED,
         )
         .unwrap();
-    let pending_write = remote_end
+    let pending_write = remote_connection
         .post_write(
             filled_buffer(remote_domain, fill_byte).freeze(),
             grant.remote(),
@@ -83,14 +83,14 @@ async fn run_write_and_read(
         .unwrap();
     pending_write.await.unwrap();
     assert!(grant.seal().await.iter().all(|byte| *byte == fill_byte));
-    let grant = local_end
+    let grant = local_connection
         .grant_read(
             filled_buffer(local_domain, !fill_byte).freeze(),
             0..BUFFER_BYTES,
             GRANT_TTL_UNLIMITED,
         )
         .unwrap();
-    let pending_read = remote_end
+    let pending_read = remote_connection
         .post_read(filled_buffer(remote_domain, 0), grant.remote())
         .await
         .unwrap();
@@ -140,8 +140,9 @@ async fn transfers_issue_no_firmware_commands() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an RDMA device: tools/with-rxe"]
 async fn revoked_key_cannot_access_later_grants() {
-    let (domains, [local_end, remote_end]) = connect_two_domains(Tunables::default()).await;
-    let old_grant = local_end
+    let (domains, [local_connection, remote_connection]) =
+        connect_two_domains(Tunables::default()).await;
+    let old_grant = local_connection
         .grant_write(
             filled_buffer(&domains[0], 0),
             0..BUFFER_BYTES,
@@ -152,7 +153,7 @@ async fn revoked_key_cannot_access_later_grants() {
     drop(old_grant);
     let new_grants: Vec<_> = (0..32)
         .map(|_| {
-            local_end
+            local_connection
                 .grant_write(
                     filled_buffer(&domains[0], 0),
                     0..BUFFER_BYTES,
@@ -166,7 +167,7 @@ async fn revoked_key_cannot_access_later_grants() {
             .iter()
             .all(|grant| grant.remote().key != old_remote_range.key)
     );
-    let post_result = remote_end
+    let post_result = remote_connection
         .post_write(
             filled_buffer(&domains[1], 9).freeze(),
             old_remote_range,
@@ -212,10 +213,10 @@ async fn pool_uses_reserved_huge_pages() {
     );
     let domain = open_domain("huge", &ClusterKey::generate(), Tunables::default());
     let smaps = std::fs::read_to_string("/proc/self/smaps").unwrap();
-    let (_, pool_mapping) = smaps
+    let (_, pool_smaps_entry) = smaps
         .split_once("tenfour-huge")
         .expect("the pool should be mapped");
-    let page_size = pool_mapping
+    let page_size = pool_smaps_entry
         .lines()
         .find_map(|line| line.strip_prefix("KernelPageSize:"))
         .unwrap();
