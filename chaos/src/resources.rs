@@ -141,7 +141,7 @@ fn find_unexplained_exits(
         FaultKind::KillNode,
         FaultKind::KillMeta,
         FaultKind::KillGateway,
-        FaultKind::StopGateway,
+        FaultKind::CrashGatewayAtFailpoint,
         FaultKind::KillMany,
         FaultKind::KillAll,
     ])
@@ -150,7 +150,8 @@ fn find_unexplained_exits(
         |line: &str, fault: &InjectedFault| line.contains(&format!("process=\"{}\"", fault.victim));
     let is_explained = |line: &String| {
         let exited_at_failpoint = line.contains("TENFOUR_STOP_AT")
-            && faults_of_kind(&[FaultKind::StopGateway]).any(|fault| mentions_victim(line, fault));
+            && faults_of_kind(&[FaultKind::CrashGatewayAtFailpoint])
+                .any(|fault| mentions_victim(line, fault));
         // A process exits when a wipe fault removes its data directory, and then restarts with
         // empty state. Such an exit is expected.
         let exited_soon_after_fault = |fault: &InjectedFault| {

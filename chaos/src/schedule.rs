@@ -37,8 +37,8 @@ const NODES_KILLED_TOGETHER_MAX: usize = 4;
 /// Time allowed for a killed process to restart. The supervisor waits up to 10 s before restarting
 /// it.
 const RESTART_TIME: Duration = Duration::from_secs(15);
-/// Time allowed for recovery from `StopGateway` and `WipeMeta`. `StopGateway` restarts the gateway
-/// twice. After `WipeMeta`, the metadata replica must rejoin its Raft groups.
+/// Time allowed for recovery from `CrashGatewayAtFailpoint` and `WipeMeta`. The former restarts the
+/// gateway twice. After `WipeMeta`, the metadata replica must rejoin its Raft groups.
 const SLOW_RECOVERY_TIME: Duration = Duration::from_secs(40);
 /// Time allowed to rebuild the shards of a wiped node.
 const REBUILD_TIME: Duration = Duration::from_secs(60);
@@ -52,8 +52,10 @@ const KILL_MANY_NODE_COUNT_RANGE: std::ops::RangeInclusive<usize> = 5..=9;
 /// Interval between outages (`KillMany` and `KillAll`). The last outage is placed near the end of
 /// the run, and the earlier ones precede it at this interval.
 const OUTAGE_INTERVAL: Duration = Duration::from_secs(100);
-/// Fault-free time around an outage: (before, after).
-const OUTAGE_QUIET_TIMES: (Duration, Duration) = (Duration::from_secs(8), Duration::from_secs(25));
+/// Fault-free time before an outage.
+const QUIET_TIME_BEFORE_OUTAGE: Duration = Duration::from_secs(8);
+/// Fault-free time after an outage.
+const QUIET_TIME_AFTER_OUTAGE: Duration = Duration::from_secs(25);
 /// Number of nodes that get a small dedicated disk, which `FillDisk` can fill. The highest-numbered
 /// nodes are chosen. These disks exist only if the cluster runs in private Linux namespaces.
 pub const SMALL_DISK_NODE_COUNT: u32 = 2;
@@ -85,17 +87,25 @@ pub enum FaultKind {
     /// Flip bits in the segment files of a running node.
     FlipBits,
     /// Crash a gateway during a PUT, at a failpoint (a crash location built into the code).
-    StopGateway,
+    #[serde(rename = "stop-gateway")]
+    #[value(name = "stop-gateway")]
+    CrashGatewayAtFailpoint,
     /// Remove the data directory of a running node.
     WipeNode,
     /// Remove the data of a running metadata replica.
     WipeMeta,
     /// Partition a node from other processes, in one direction or both.
-    CutNode,
+    #[serde(rename = "cut-node")]
+    #[value(name = "cut-node")]
+    PartitionNode,
     /// Partition a metadata replica from other processes, in one direction or both.
-    CutMeta,
+    #[serde(rename = "cut-meta")]
+    #[value(name = "cut-meta")]
+    PartitionMeta,
     /// Partition a gateway from other processes, in one direction or both.
-    CutGateway,
+    #[serde(rename = "cut-gateway")]
+    #[value(name = "cut-gateway")]
+    PartitionGateway,
     /// Slow a node down, by letting it run for only a small fraction of the time.
     SlowNode,
     /// Fill a node's disk for a while.
@@ -117,12 +127,12 @@ impl FaultKind {
             Self::PauseMeta => "pause-meta",
             Self::PauseGateway => "pause-gateway",
             Self::FlipBits => "flip-bits",
-            Self::StopGateway => "stop-gateway",
+            Self::CrashGatewayAtFailpoint => "stop-gateway",
             Self::WipeNode => "wipe-node",
             Self::WipeMeta => "wipe-meta",
-            Self::CutNode => "cut-node",
-            Self::CutMeta => "cut-meta",
-            Self::CutGateway => "cut-gateway",
+            Self::PartitionNode => "cut-node",
+            Self::PartitionMeta => "cut-meta",
+            Self::PartitionGateway => "cut-gateway",
             Self::SlowNode => "slow-node",
             Self::FillDisk => "fill-disk",
             Self::KillMany => "kill-many",
@@ -134,7 +144,7 @@ impl FaultKind {
     pub fn needs_namespaces(self) -> bool {
         matches!(
             self,
-            Self::CutNode | Self::CutMeta | Self::CutGateway | Self::FillDisk
+            Self::PartitionNode | Self::PartitionMeta | Self::PartitionGateway | Self::FillDisk
         )
     }
 
@@ -146,7 +156,7 @@ impl FaultKind {
     /// Whether the fault makes a node's shards unavailable, or makes a gateway write shards to
     /// disks other than their assigned ones. Returns false for outages.
     pub fn affects_shards(self) -> bool {
-        !self.causes_outage() && (self.victim_role() == "node" || self == Self::CutGateway)
+        !self.causes_outage() && (self.victim_role() == "node" || self == Self::PartitionGateway)
     }
 
     fn has_duration(self) -> bool {
@@ -163,10 +173,11 @@ impl FaultKind {
 
     fn victim_role(self) -> &'static str {
         match self {
-            Self::KillMeta | Self::PauseMeta | Self::CutMeta | Self::WipeMeta => "meta",
-            Self::KillGateway | Self::PauseGateway | Self::StopGateway | Self::CutGateway => {
-                "gateway"
-            }
+            Self::KillMeta | Self::PauseMeta | Self::PartitionMeta | Self::WipeMeta => "meta",
+            Self::KillGateway
+            | Self::PauseGateway
+            | Self::CrashGatewayAtFailpoint
+            | Self::PartitionGateway => "gateway",
             _ => "node",
         }
     }
@@ -249,12 +260,12 @@ pub fn plan_faults(
 /// and one every `OUTAGE_INTERVAL` before that.
 fn outage_start_offsets(run_duration: Duration) -> Vec<Duration> {
     let last_outage_start = run_duration
-        .checked_sub(OUTAGE_QUIET_TIMES.1 / 2)
-        .filter(|start_offset| *start_offset > OUTAGE_QUIET_TIMES.0);
+        .checked_sub(QUIET_TIME_AFTER_OUTAGE / 2)
+        .filter(|start_offset| *start_offset > QUIET_TIME_BEFORE_OUTAGE);
     let previous_outage_start = |start_offset: &Duration| {
         start_offset
             .checked_sub(OUTAGE_INTERVAL)
-            .filter(|start_offset| *start_offset > OUTAGE_QUIET_TIMES.0)
+            .filter(|start_offset| *start_offset > QUIET_TIME_BEFORE_OUTAGE)
     };
     std::iter::successors(last_outage_start, previous_outage_start).collect()
 }
@@ -311,8 +322,8 @@ fn plan_tolerable_faults(
                 duration,
             };
             let is_near_outage = outage_offsets.iter().any(|outage_start| {
-                start_offset + OUTAGE_QUIET_TIMES.0 > *outage_start
-                    && start_offset < *outage_start + OUTAGE_QUIET_TIMES.1
+                start_offset + QUIET_TIME_BEFORE_OUTAGE > *outage_start
+                    && start_offset < *outage_start + QUIET_TIME_AFTER_OUTAGE
             });
             if !is_near_outage && is_tolerable(&faults, &fault, process_counts) {
                 faults.push(fault);
@@ -326,7 +337,9 @@ fn plan_tolerable_faults(
 fn expected_recovery_offset(fault: &PlannedFault) -> Duration {
     match fault.kind {
         FaultKind::FlipBits => Duration::MAX,
-        FaultKind::StopGateway | FaultKind::WipeMeta => fault.start_offset + SLOW_RECOVERY_TIME,
+        FaultKind::CrashGatewayAtFailpoint | FaultKind::WipeMeta => {
+            fault.start_offset + SLOW_RECOVERY_TIME
+        }
         FaultKind::WipeNode => fault.start_offset + REBUILD_TIME,
         kind if kind.has_duration() => {
             fault.start_offset + fault.duration + TIMED_FAULT_RECOVERY_TIME
@@ -455,8 +468,8 @@ mod tests {
             );
             for outage in faults.iter().filter(|fault| fault.kind.causes_outage()) {
                 let is_near_outage = |other: &&PlannedFault| {
-                    other.start_offset + OUTAGE_QUIET_TIMES.0 > outage.start_offset
-                        && other.start_offset < outage.start_offset + OUTAGE_QUIET_TIMES.1
+                    other.start_offset + QUIET_TIME_BEFORE_OUTAGE > outage.start_offset
+                        && other.start_offset < outage.start_offset + QUIET_TIME_AFTER_OUTAGE
                 };
                 assert!(
                     faults

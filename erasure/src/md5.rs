@@ -12,12 +12,12 @@
 use std::fmt;
 
 use crate::checksum::{crc64, crc64_combine};
-use crate::kernel::md5::{self as kernel, BLOCK_BYTES, Chain, Kernel, LANES_MAX};
+use crate::kernel::md5::{self as kernel, BLOCK_BYTES, Kernel, LANES_MAX, Md5State};
 
 /// Incremental MD5 of one stream.
 #[derive(Clone)]
 pub struct Md5 {
-    chain: Chain,
+    chain: Md5State,
     /// Buffers the `total_bytes % 64` bytes after the last whole block.
     partial_block: [u8; BLOCK_BYTES],
     total_bytes: u64,
@@ -261,7 +261,7 @@ impl Md5Lanes {
                     .map(|(_, bytes)| whole_blocks_len(bytes))
                     .min()
                     .unwrap_or_default();
-                let mut chaining_values = [Chain::default(); LANES_MAX];
+                let mut chaining_values = [Md5State::default(); LANES_MAX];
                 let mut lane_inputs: [&[u8]; LANES_MAX] = [&[]; LANES_MAX];
                 for ((chaining_value, input), (md5, bytes)) in chaining_values
                     .iter_mut()

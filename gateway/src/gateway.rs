@@ -167,13 +167,13 @@ pub enum StartError {
     Fabric(#[from] FabricConfigError),
     /// No node offers the configured transport.
     #[error(
-        "fabric = {requested}: no node listens on this transport (the nodes offer: {registered}); \
+        "fabric = {requested_transport}: no node listens on this transport (the nodes offer: {offered_transports}); \
          set `fabric` to one of those, or to auto"
     )]
     TransportNotOffered {
-        requested: Provider,
+        requested_transport: Provider,
         /// The transports that the nodes offer, separated by commas.
-        registered: String,
+        offered_transports: String,
     },
     #[error("failed to register memory for shard transfers: {0}")]
     Memory(#[from] tenfour_rdma::OpenError),
@@ -347,7 +347,7 @@ impl Gateway {
 
     /// Returns the number of nodes that are currently responsive.
     pub fn responsive_node_count(&self) -> usize {
-        self.state.nodes.ready_count()
+        self.state.nodes.responsive_node_count()
     }
 
     /// Returns the registered memory pool in which stripes are encoded.
@@ -440,8 +440,8 @@ fn check_transport_offered(fabric: Fabric, map: &ClusterMap) -> Result<(), Start
         .collect::<Vec<_>>()
         .join(", ");
     Err(StartError::TransportNotOffered {
-        requested: requested_transport,
-        registered: offered_transport_list,
+        requested_transport,
+        offered_transports: offered_transport_list,
     })
 }
 

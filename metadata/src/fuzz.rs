@@ -12,7 +12,7 @@ use crate::raft_types::{
     BatchBuilder, CommandBatch, Entry, Replica, StoredMembership, TypeConfig, Vote,
 };
 use crate::store::mark;
-use crate::table::change_log::read_records;
+use crate::table::change_log::count_records_and_keys;
 use crate::table::{MemoryStore, ScanControl, Space, Store, Table, read_increment, write_snapshot};
 use bytes::BytesMut;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
@@ -252,7 +252,7 @@ pub fn increments(bytes: &[u8]) -> bool {
     };
     match format_selector % 3 {
         0 => {
-            let (record_count, key_count) = read_records(bytes);
+            let (record_count, key_count) = count_records_and_keys(bytes);
             assert!(
                 key_count <= bytes.len(),
                 "{record_count} records with {key_count} keys"

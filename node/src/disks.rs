@@ -278,7 +278,7 @@ impl OpenerState {
             let is_lost = !disk_config.may_create
                 && !is_missing
                 && !is_transient_error
-                && error.is_disk_lost();
+                && error.is_data_loss();
             tracing::error!(
                 target_id = %disk_config.id,
                 %error,

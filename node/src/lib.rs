@@ -327,7 +327,7 @@ impl StartError {
         matches!(self, Self::Disk { source, .. } if source.is_retryable())
     }
 
-    fn is_disk_lost(&self) -> bool {
+    fn is_data_loss(&self) -> bool {
         matches!(self, Self::Disk { source, .. } if source.is_data_loss())
     }
 

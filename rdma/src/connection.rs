@@ -17,7 +17,7 @@ use crate::engine::grants::{
     AccessRight, DeviceGrant, Grant, ReadGrant, Unsealed, grant_gpu_memory, grant_read, grant_write,
 };
 use crate::engine::receive_queue::Received;
-use crate::engine::send_queue::{Completer, Operation};
+use crate::engine::send_queue::{CompletionSender, Operation};
 use crate::link::Link;
 use crate::memory::AdoptedMemory;
 use crate::sealed;
@@ -82,7 +82,7 @@ impl Connection {
         if !is_buffer_part {
             self.count_zero_copy_grant(adopted_memory.as_ref(), grant.remote());
         }
-        link.schedule_expiry(ttl);
+        link.schedule_grant_expiry(ttl);
         Ok(grant)
     }
 
@@ -105,7 +105,7 @@ impl Connection {
         let key_allocator = link.key_allocator(source.adopted_memory().cloned());
         let grant = grant_read(&queue_pair.grants, &source, range, ttl, key_allocator)?;
         self.count_zero_copy_grant(source.adopted_memory(), grant.remote());
-        link.schedule_expiry(ttl);
+        link.schedule_grant_expiry(ttl);
         Ok(grant)
     }
 
@@ -160,7 +160,7 @@ impl Connection {
             key_allocator,
         )?;
         self.count_zero_copy_grant(Some(region.adopted_memory()), grant.remote());
-        link.schedule_expiry(ttl);
+        link.schedule_grant_expiry(ttl);
         Ok(grant)
     }
 
@@ -272,7 +272,7 @@ impl Connection {
         let (result_tx, result_rx) = oneshot::channel();
         let operations = [(
             Operation::Read { buffer, source },
-            Completer::Buffer(result_tx),
+            CompletionSender::Buffer(result_tx),
         )];
         let sequence_number = self.post_chain(operations).await?;
         Ok(Completion::new(
@@ -306,7 +306,7 @@ impl Connection {
                 destination,
                 immediate: None,
             },
-            Completer::Unsignaled,
+            CompletionSender::Unsignaled,
         );
         self.post_with_completion([write_operation], Operation::Send { message })
             .await
@@ -469,7 +469,7 @@ impl Connection {
 
     async fn post_with_completion<const N: usize>(
         &self,
-        leading_operations: [(Operation, Completer); N],
+        leading_operations: [(Operation, CompletionSender); N],
         last_operation: Operation,
     ) -> Result<Completion<()>, OperationError> {
         let (result_tx, result_rx) = oneshot::channel();
@@ -477,7 +477,7 @@ impl Connection {
             .post_chain(
                 leading_operations
                     .into_iter()
-                    .chain([(last_operation, Completer::WithoutBuffer(result_tx))]),
+                    .chain([(last_operation, CompletionSender::WithoutBuffer(result_tx))]),
             )
             .await?;
         Ok(Completion::new(
@@ -490,7 +490,7 @@ impl Connection {
     /// notifies the peer once. Returns the sequence number that identifies the chain's completion.
     async fn post_chain(
         &self,
-        chain: impl IntoIterator<Item = (Operation, Completer), IntoIter: ExactSizeChain>,
+        chain: impl IntoIterator<Item = (Operation, CompletionSender), IntoIter: ExactSizeChain>,
     ) -> Result<u64, OperationError> {
         let chain = chain.into_iter();
         let (link, send_queue) = (&self.open_link.link, &self.queue_pair().send_queue);
@@ -535,11 +535,11 @@ impl fmt::Debug for Connection {
 }
 
 /// An iterator over operations to post, which knows how many send queue entries they need.
-trait ExactSizeChain: Iterator<Item = (Operation, Completer)> {
+trait ExactSizeChain: Iterator<Item = (Operation, CompletionSender)> {
     fn queue_entry_count(&self) -> u32;
 }
 
-impl<I: Iterator<Item = (Operation, Completer)>> ExactSizeChain for I {
+impl<I: Iterator<Item = (Operation, CompletionSender)>> ExactSizeChain for I {
     fn queue_entry_count(&self) -> u32 {
         self.size_hint().0 as u32
     }

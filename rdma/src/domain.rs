@@ -168,7 +168,7 @@ fn create_pool(config: &DomainConfig) -> std::io::Result<Pool> {
         let numa_nodes = Rails::discover().nearest_numa_nodes();
         return match config.providers.contains(&Provider::Shm) {
             true => Pool::create_on_numa_nodes(&pool_name, config.pool_bytes, numa_nodes),
-            false => Pool::create_for_devices(&pool_name, config.pool_bytes, numa_nodes),
+            false => Pool::create_preferring_hugetlb(&pool_name, config.pool_bytes, numa_nodes),
         };
     }
     Pool::create(&pool_name, config.pool_bytes)

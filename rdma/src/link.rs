@@ -2,7 +2,7 @@
 
 use crate::engine::QueuePair;
 use crate::engine::grants::{AccessRight, GrantKeySource, random_key_source};
-use crate::engine::send_queue::{Completer, Operation};
+use crate::engine::send_queue::{CompletionSender, Operation};
 use crate::memory::AdoptedMemory;
 use crate::shm::ShmLink;
 use crate::tcp::TcpLink;
@@ -66,7 +66,7 @@ impl Link {
 
     pub(crate) fn post(
         &self,
-        operations: impl Iterator<Item = (Operation, Completer)>,
+        operations: impl Iterator<Item = (Operation, CompletionSender)>,
     ) -> Result<u64, OperationError> {
         match self {
             Self::Shm(link) => link.post(operations),
@@ -128,7 +128,7 @@ impl Link {
     /// Schedules a grant's revocation after `ttl`. Only `verbs` needs this, because the RDMA device
     /// knows nothing of expiry times. The other providers check the expiry at each access.
     #[cfg_attr(not(feature = "verbs"), allow(unused_variables))]
-    pub(crate) fn schedule_expiry(&self, ttl: Duration) {
+    pub(crate) fn schedule_grant_expiry(&self, ttl: Duration) {
         #[cfg(feature = "verbs")]
         if let Self::Verbs(link) = self {
             link.schedule_grant_expiry(ttl);

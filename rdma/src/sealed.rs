@@ -7,13 +7,13 @@
 use crate::OperationError;
 use crate::engine::QueuePair;
 use crate::engine::receive_queue::Received;
-use crate::engine::send_queue::{Completer, Operation};
+use crate::engine::send_queue::{CompletionSender, Operation};
 use crate::wire::payload::{EncryptGuard, MessageBody, PayloadCipher, WriteNotice};
 
 /// Returns the number of send queue entries that a chain needs once it is encrypted. The result has
 /// one extra entry if the chain ends with a WRITE. That WRITE's notice needs its own SEND, whereas
 /// other notices are normally added to the chain's next SEND.
-pub(crate) fn encrypted_queue_entry_count(chain: &[(Operation, Completer)]) -> u32 {
+pub(crate) fn encrypted_queue_entry_count(chain: &[(Operation, CompletionSender)]) -> u32 {
     let ends_with_write = matches!(chain.last(), Some((Operation::Write { .. }, _)));
     chain.len() as u32 + u32::from(ends_with_write)
 }
@@ -21,12 +21,12 @@ pub(crate) fn encrypted_queue_entry_count(chain: &[(Operation, Completer)]) -> u
 /// Encrypts a chain of operations. The result must be posted before the next chain is encrypted.
 pub(crate) fn encrypt_chain(
     encryption_guard: &mut EncryptGuard<'_>,
-    chain: Vec<(Operation, Completer)>,
-) -> Result<Vec<(Operation, Completer)>, OperationError> {
+    chain: Vec<(Operation, CompletionSender)>,
+) -> Result<Vec<(Operation, CompletionSender)>, OperationError> {
     let mut encrypted_chain = Vec::with_capacity(chain.len() + 1);
     // The latest WRITE's notice, which has not been sent yet. It is added to the next SEND if
     // possible, and otherwise gets a SEND of its own.
-    let mut pending_notice: Option<(WriteNotice, MessageBody, Completer)> = None;
+    let mut pending_notice: Option<(WriteNotice, MessageBody, CompletionSender)> = None;
     for (operation, completion_sender) in chain {
         match operation {
             Operation::Write {
@@ -52,7 +52,7 @@ pub(crate) fn encrypt_chain(
                     destination,
                     immediate: None,
                 };
-                encrypted_chain.push((write_operation, Completer::Unsignaled));
+                encrypted_chain.push((write_operation, CompletionSender::Unsignaled));
                 pending_notice = Some((
                     write_notice,
                     immediate.map_or(MessageBody::Empty, MessageBody::Immediate),
@@ -61,7 +61,7 @@ pub(crate) fn encrypt_chain(
             }
             Operation::Send { message } => {
                 let write_notice = match pending_notice.take() {
-                    Some((write_notice, MessageBody::Empty, Completer::Unsignaled)) => {
+                    Some((write_notice, MessageBody::Empty, CompletionSender::Unsignaled)) => {
                         Some(write_notice)
                     }
                     earlier_notice => {
@@ -86,8 +86,8 @@ pub(crate) fn encrypt_chain(
 
 fn push_notice_as_send(
     encryption_guard: &mut EncryptGuard<'_>,
-    encrypted_chain: &mut Vec<(Operation, Completer)>,
-    pending_notice: Option<(WriteNotice, MessageBody, Completer)>,
+    encrypted_chain: &mut Vec<(Operation, CompletionSender)>,
+    pending_notice: Option<(WriteNotice, MessageBody, CompletionSender)>,
 ) {
     if let Some((write_notice, body, completion_sender)) = pending_notice {
         let message = encryption_guard

@@ -110,9 +110,9 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
         }
         SimFaultKind::RaftPanic => replicas::panic_raft_cores(&cluster, machine).await?,
         SimFaultKind::Throttle => {
-            faults::limit_bandwidth(machine, 16_000 << (fault.random_parameter % 6));
+            faults::set_bandwidth_limit(machine, 16_000 << (fault.random_parameter % 6));
             sleep(fault.duration).await;
-            faults::limit_bandwidth(machine, 0);
+            faults::set_bandwidth_limit(machine, 0);
         }
         SimFaultKind::Slow => {
             faults::set_extra_latency(machine, 1_000_000 + fault.random_parameter % 100_000_000);

@@ -29,8 +29,9 @@ const REQUEST_RETRY_TIME_MIN: Duration = Duration::from_secs(10);
 /// Time after a fault during which the affected process may still fail requests. It is this long
 /// because the supervisor waits several seconds before it restarts a process that has exited twice.
 const RESTART_GRACE_US: u64 = 25_000_000;
-/// Like `RESTART_GRACE_US`, but for `FaultKind::StopGateway`, which restarts the gateway twice. The
-/// first restart arms a failpoint. The second follows the gateway's exit at that failpoint.
+/// Like `RESTART_GRACE_US`, but for `FaultKind::CrashGatewayAtFailpoint`, which restarts the
+/// gateway twice. The first restart arms a failpoint. The second follows the gateway's exit at that
+/// failpoint.
 const DOUBLE_RESTART_GRACE_US: u64 = 60_000_000;
 /// If a fault exceeds the fault budget, any gateway may fail requests for this long afterwards.
 const OUTAGE_GRACE_US: u64 = 40_000_000;
@@ -104,7 +105,7 @@ fn overlaps_fault_or_recovery<'a>(
 ) -> bool {
     faults.filter(|fault| fault.was_injected).any(|fault| {
         let grace_us = match fault.kind {
-            FaultKind::StopGateway => DOUBLE_RESTART_GRACE_US,
+            FaultKind::CrashGatewayAtFailpoint => DOUBLE_RESTART_GRACE_US,
             kind if kind.causes_outage() => OUTAGE_GRACE_US,
             _ => RESTART_GRACE_US,
         };

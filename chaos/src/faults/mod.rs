@@ -279,7 +279,7 @@ fn start_fault(
                 ),
             ))
         }
-        FaultKind::CutNode | FaultKind::CutMeta | FaultKind::CutGateway => {
+        FaultKind::PartitionNode | FaultKind::PartitionMeta | FaultKind::PartitionGateway => {
             start_partition(cluster, fault, fault_index, rng)
         }
         FaultKind::FlipBits => Ok((
@@ -309,7 +309,7 @@ fn start_fault(
             UndoAction::None,
             wipe_dir(&cluster.dir.join(&fault.victim).join("data"))?,
         )),
-        FaultKind::StopGateway => {
+        FaultKind::CrashGatewayAtFailpoint => {
             let failpoint_name = ALL_FAILPOINT_NAMES
                 .choose(rng)
                 .context("cannot inject a crash fault: no failpoints are defined")?;

@@ -148,10 +148,10 @@ impl ClientInner {
     /// Spawns a task that connects to a gateway. The task keeps running if the calls stop waiting
     /// for it, and is abandoned only when the client is dropped.
     fn connect(self: &Arc<Self>, shared_link: &mut SharedLink) -> PendingConnect {
-        let (result_tx, result) = watch::channel(Err(Error::Broken));
+        let (result_tx, result_rx) = watch::channel(Err(Error::Broken));
         let pending_connect = PendingConnect {
             started_at: Instant::now(),
-            result_rx: result,
+            result_rx,
         };
         shared_link.pending_connect = Some(pending_connect.clone());
         let endpoints = shared_link.endpoints_to_try(&self.config.endpoints);

@@ -379,10 +379,10 @@ async fn wait_for_restart(
     control_rx: &mut mpsc::Receiver<ControlMessage>,
     restart_delay: Option<Duration>,
 ) -> bool {
-    let mut backoff = restart_delay;
+    let mut pending_restart_delay = restart_delay;
     loop {
         let restart_timer = async {
-            match backoff {
+            match pending_restart_delay {
                 Some(delay) => sleep(delay).await,
                 None => std::future::pending().await,
             }
@@ -392,7 +392,7 @@ async fn wait_for_restart(
             control = control_rx.recv() => match control {
                 Some(ControlMessage::Start) => return true,
                 Some(ControlMessage::Kill(done_sender) | ControlMessage::Stop(done_sender)) => {
-                    backoff = None;
+                    pending_restart_delay = None;
                     let _ = done_sender.send(());
                 }
                 None => return false,

@@ -68,7 +68,7 @@ async fn run_replica(
     }
     let marker_paths = bootstrap_marker_paths(&config_path, &meta_file.dir);
     let mut config = build_server_config(&meta_file, may_bootstrap(&config_path, &meta_file))?;
-    config.bootstrap_markers = marker_paths.into();
+    config.bootstrap_marker_paths = marker_paths.into();
     config.discovered_peers = config::load_known_replicas(&config_path, &meta_file.cluster.id);
     config.join_handler = Some(join_handler(config_path.clone(), meta_file.clone()));
     let client_options = MetadataClientOptions::new(

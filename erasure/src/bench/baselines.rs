@@ -185,7 +185,7 @@ impl Candidate for MemoryBandwidthBaseline {
         true
     }
 
-    fn has_output(&self) -> bool {
+    fn has_verifiable_output(&self) -> bool {
         false
     }
 

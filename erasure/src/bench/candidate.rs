@@ -23,7 +23,7 @@ pub(super) trait Candidate {
     fn supports(&self, operation: Operation) -> bool;
 
     /// False for the memory bandwidth baseline, which writes meaningless bytes.
-    fn has_output(&self) -> bool {
+    fn has_verifiable_output(&self) -> bool {
         true
     }
 

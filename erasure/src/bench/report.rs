@@ -51,14 +51,14 @@ impl ThroughputResult {
     ) -> Self {
         let operation = series.operation;
         let ratio_to = |baseline_name: &str| {
-            samples.ratio((&series.kernel, operation), (baseline_name, operation))
+            samples.median_ratio((&series.kernel, operation), (baseline_name, operation))
         };
         Self {
             kernel: series.kernel.clone(),
             operation,
             shard_bytes,
             residency: cache_state,
-            gb_per_s: median(series.rates.clone()),
+            gb_per_s: median(series.gb_per_s_by_round.clone()),
             to_bound: ratio_to(MEMORY_BANDWIDTH_NAME),
             to_reference: ratio_to(REFERENCE_NAME),
             to_isa_l: ratio_to(ISA_L_NAME),
@@ -115,7 +115,7 @@ pub(super) fn evaluate_goals(
         .filter_map(|goal| {
             Some(GoalResult {
                 goal,
-                measured_ratio: samples.ratio(goal.subject, goal.baseline)?,
+                measured_ratio: samples.median_ratio(goal.subject, goal.baseline)?,
             })
         })
         .collect()

@@ -11,7 +11,7 @@ use crate::bench::candidate::{Candidate, builtin_candidates};
 use crate::bench::machine::describe_machine;
 use crate::bench::report::{Report, ThroughputResult, evaluate_goals};
 use crate::bench::samples::{Entry, ThroughputSamples};
-use crate::bench::stripes::{Region, Shards};
+use crate::bench::stripes::{Shards, StripeMemory};
 use crate::bench::{BenchError, Operation, Options, Residency};
 
 /// Largest shard size for which a stripe fits in the benchmark's memory region.
@@ -33,7 +33,7 @@ pub fn measure(
     }
     let mut candidates = builtin_candidates();
     candidates.extend(baselines(options)?);
-    let mut stripe_memory = Region::new()?;
+    let mut stripe_memory = StripeMemory::new()?;
     let (mut results, mut goal_results) = (Vec::new(), Vec::new());
     for shard_bytes in options.shard_bytes.iter().copied() {
         report_progress(&format!("{shard_bytes}-byte shards: verifying outputs"));
@@ -94,7 +94,7 @@ fn encode_and_verify_candidates(
     let expected_shards = stripe.each_ref().map(|shard| shard.to_vec());
     for candidate in candidates
         .iter_mut()
-        .filter(|candidate| candidate.has_output())
+        .filter(|candidate| candidate.has_verifiable_output())
     {
         for operation in Operation::ALL {
             if !candidate.supports(operation) {
@@ -139,7 +139,7 @@ fn run_rounds(
             all_series.push(Entry {
                 kernel: candidate.name().to_owned(),
                 operation,
-                rates: Vec::new(),
+                gb_per_s_by_round: Vec::new(),
             });
         }
     }
@@ -155,7 +155,7 @@ fn run_rounds(
                 &mut next_stripe_index,
                 options,
             );
-            all_series[schedule_index].rates.push(rate);
+            all_series[schedule_index].gb_per_s_by_round.push(rate);
         }
     }
     ThroughputSamples {
@@ -178,9 +178,9 @@ fn merge_bandwidth_series(all_series: Vec<Entry>) -> Vec<Entry> {
         {
             Some(bandwidth_series) => {
                 bandwidth_series
-                    .rates
+                    .gb_per_s_by_round
                     .iter_mut()
-                    .zip(series.rates)
+                    .zip(series.gb_per_s_by_round)
                     .for_each(|(best_rate, rate)| *best_rate = best_rate.max(rate));
             }
             None => merged_series.push(series),

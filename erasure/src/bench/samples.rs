@@ -8,7 +8,7 @@ use crate::bench::Operation;
 pub(super) struct Entry {
     pub(super) kernel: String,
     pub(super) operation: Operation,
-    pub(super) rates: Vec<f64>,
+    pub(super) gb_per_s_by_round: Vec<f64>,
 }
 
 /// The throughput of all candidates for one shard size and cache state.
@@ -20,7 +20,7 @@ impl ThroughputSamples {
     /// Divides `subject`'s rate by `baseline`'s rate in each round, and returns the median of those
     /// ratios. Each argument is a candidate name and an operation. Returns `None` unless both were
     /// measured.
-    pub(super) fn ratio(
+    pub(super) fn median_ratio(
         &self,
         subject: (&str, Operation),
         baseline: (&str, Operation),
@@ -33,9 +33,9 @@ impl ThroughputSamples {
         let (subject_series, baseline_series) = (find_series(subject)?, find_series(baseline)?);
         Some(median(
             subject_series
-                .rates
+                .gb_per_s_by_round
                 .iter()
-                .zip(&baseline_series.rates)
+                .zip(&baseline_series.gb_per_s_by_round)
                 .map(|(rate, baseline_rate)| rate / baseline_rate)
                 .collect(),
         ))

@@ -20,9 +20,9 @@ const STAGGER_BYTES: usize = 256;
 pub(super) type Shards<'a> = [&'a mut [u8]; TOTAL_SHARDS];
 
 /// The benchmark's memory, reused for each shard size.
-pub(super) struct Region(HugePageBuffer);
+pub(super) struct StripeMemory(HugePageBuffer);
 
-impl Region {
+impl StripeMemory {
     pub(super) fn new() -> io::Result<Self> {
         HugePageBuffer::new(STRIPE_MEMORY_BYTES).map(Self)
     }

@@ -37,7 +37,7 @@ impl Vector for V {
     type Factor = [uint8x16_t; 2];
 
     #[inline(always)]
-    unsafe fn factor(constant: u8) -> [uint8x16_t; 2] {
+    unsafe fn prepare_factor(constant: u8) -> [uint8x16_t; 2] {
         let [low_nibble_table, high_nibble_table] = &NIBBLE_TABLES[usize::from(constant)];
         // SAFETY: the CPU supports the instruction set, and each table is 16 bytes long.
         unsafe {
@@ -78,8 +78,9 @@ impl Vector for V {
     }
 
     #[inline(always)]
-    unsafe fn stream(self, destination: *mut u8) {
-        // SAFETY: the caller meets the requirements of `stream`, which include those of `store`.
+    unsafe fn store_non_temporal(self, destination: *mut u8) {
+        // SAFETY: the caller meets the requirements of `store_non_temporal`, which include those of
+        // `store`.
         unsafe { self.store(destination) };
     }
 

@@ -106,7 +106,7 @@ macro_rules! kernel {
                 if !self.$has_checksum_features {
                     return $crate::kernel::encode_then_checksum(self, data, parity, block);
                 }
-                $crate::kernel::dispatch::check_block(&block, $crate::kernel::dispatch::common_length(data, parity));
+                $crate::kernel::dispatch::assert_valid_block_range(&block, $crate::kernel::dispatch::common_length(data, parity));
                 let inputs = data.map(<[u8]>::as_ptr);
                 let (outputs, is_aligned) = $crate::kernel::dispatch::output_pointers::<V>(parity);
                 // SAFETY: `self` and its `$has_checksum_features` field prove CPU support; the
@@ -149,7 +149,7 @@ macro_rules! kernel {
                 if !self.$has_checksum_features {
                     return $crate::kernel::product_then_checksum(self, sources, rows, outputs, block);
                 }
-                $crate::kernel::dispatch::check_block(&block, $crate::kernel::dispatch::common_length(sources, outputs));
+                $crate::kernel::dispatch::assert_valid_block_range(&block, $crate::kernel::dispatch::common_length(sources, outputs));
                 let inputs = sources.map(<[u8]>::as_ptr);
                 let (output_ptrs, is_aligned) = $crate::kernel::dispatch::output_pointers::<V>(outputs);
                 // SAFETY: `self` and its `$has_checksum_features` field prove CPU support; the
@@ -320,7 +320,7 @@ pub(super) fn common_length(inputs: &[&[u8]], outputs: &[&mut [u8]]) -> usize {
 /// Asserts that `block_range`, the byte range that one checksum covers, is non-empty, aligned to
 /// cache lines, and within the shards.
 #[cfg(target_arch = "x86_64")]
-pub(super) fn check_block(block_range: &std::ops::Range<usize>, shard_bytes: usize) {
+pub(super) fn assert_valid_block_range(block_range: &std::ops::Range<usize>, shard_bytes: usize) {
     assert!(
         block_range.start < block_range.end && block_range.end <= shard_bytes,
         "checksum block is empty or outside the shards"

@@ -41,14 +41,14 @@ impl<V: Vector> ParityConstants<V> {
         // SAFETY: guaranteed by the caller.
         unsafe {
             Self {
-                by_2: V::factor(2),
-                by_4: V::factor(4),
-                by_6: V::factor(6),
-                by_8: V::factor(8),
-                by_22: V::factor(22),
-                by_104: V::factor(104),
-                by_10: V::factor(10),
-                by_12: V::factor(12),
+                by_2: V::prepare_factor(2),
+                by_4: V::prepare_factor(4),
+                by_6: V::prepare_factor(6),
+                by_8: V::prepare_factor(8),
+                by_22: V::prepare_factor(22),
+                by_104: V::prepare_factor(104),
+                by_10: V::prepare_factor(10),
+                by_12: V::prepare_factor(12),
             }
         }
     }
@@ -332,8 +332,8 @@ pub(super) unsafe fn correct<V: Vector, const COLLINEAR: bool, const STREAM: boo
     // past it.
     unsafe {
         let third_basis_factors = [
-            V::factor(third_basis_coefficients[0]),
-            V::factor(third_basis_coefficients[1]),
+            V::prepare_factor(third_basis_coefficients[0]),
+            V::prepare_factor(third_basis_coefficients[1]),
         ];
         let factors = prepare_factors::<V, CORRECTION_TERM_COUNT, PARITY_SHARDS>(rows);
         let use_far_prefetch = STREAM && benefits_from_far_prefetch();
@@ -429,12 +429,12 @@ unsafe fn prepare_factors<V: Vector, const COLUMNS: usize, const ROWS: usize>(
 ) -> [[V::Factor; COLUMNS]; ROWS] {
     // SAFETY: guaranteed by the caller.
     unsafe {
-        let mut factors = [[V::factor(0); COLUMNS]; ROWS];
+        let mut factors = [[V::prepare_factor(0); COLUMNS]; ROWS];
         let mut row = 0;
         while row < ROWS {
             let mut column = 0;
             while column < COLUMNS {
-                factors[row][column] = V::factor(matrix[row][column]);
+                factors[row][column] = V::prepare_factor(matrix[row][column]);
                 column += 1;
             }
             row += 1;

@@ -39,7 +39,7 @@ impl Vector for Words {
     type Factor = [u64; 8];
 
     #[inline(always)]
-    unsafe fn factor(constant: u8) -> [u64; 8] {
+    unsafe fn prepare_factor(constant: u8) -> [u64; 8] {
         let mut bit_masks = [0; 8];
         let mut bit_index = 0;
         while bit_index < 8 {
@@ -98,7 +98,7 @@ impl Vector for Words {
     }
 
     #[inline(always)]
-    unsafe fn stream(self, destination: *mut u8) {
+    unsafe fn store_non_temporal(self, destination: *mut u8) {
         // SAFETY: the caller's guarantees for this method include those that `store` requires.
         unsafe { self.store(destination) };
     }

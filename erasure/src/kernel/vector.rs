@@ -18,7 +18,7 @@ pub(in crate::kernel) trait Vector: Copy {
     ///
     /// # Safety
     /// The CPU must support the instruction set.
-    unsafe fn factor(constant: u8) -> Self::Factor;
+    unsafe fn prepare_factor(constant: u8) -> Self::Factor;
     /// # Safety
     /// The CPU must support the instruction set.
     unsafe fn multiply(self, factor: Self::Factor) -> Self;
@@ -36,7 +36,7 @@ pub(in crate::kernel) trait Vector: Copy {
     ///
     /// # Safety
     /// The requirements of [`Vector::store`] apply, and `destination` must be aligned to `BYTES`.
-    unsafe fn stream(self, destination: *mut u8);
+    unsafe fn store_non_temporal(self, destination: *mut u8);
     /// Orders earlier non-temporal stores before all later stores.
     ///
     /// # Safety
@@ -139,7 +139,7 @@ pub(super) unsafe fn store_all<V: Vector, const ROWS: usize, const STREAM: bool>
         // SAFETY: guaranteed by the caller.
         unsafe {
             if STREAM {
-                vectors[output_index].stream(outputs[output_index].add(offset));
+                vectors[output_index].store_non_temporal(outputs[output_index].add(offset));
             } else {
                 vectors[output_index].store(outputs[output_index].add(offset));
             }

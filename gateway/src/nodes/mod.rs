@@ -201,7 +201,7 @@ impl NodeRegistry {
     /// up. Gives up after `max_wait`.
     pub(crate) async fn wait_for_connections(&self, max_wait: Duration) {
         let deadline = Instant::now() + max_wait;
-        while self.ready_count()
+        while self.responsive_node_count()
             < self
                 .state
                 .peers
@@ -215,7 +215,7 @@ impl NodeRegistry {
         }
     }
 
-    pub(crate) fn ready_count(&self) -> usize {
+    pub(crate) fn responsive_node_count(&self) -> usize {
         let down_timeout: Duration = self.state.config.node_down_timeout;
         let is_responsive = |peer: &&Arc<Peer>| match peer.link() {
             Some(link) => !link.lateness(down_timeout, true).is_node_late,

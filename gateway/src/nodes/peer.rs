@@ -131,7 +131,7 @@ struct PeerContext {
     domain: Domain,
     credit_pool: Arc<CreditPool>,
     hello: Hello,
-    endpoint_rotation: usize,
+    endpoint_offset: usize,
     upgrade_interval: Duration,
     node_down_timeout: Duration,
 }
@@ -147,7 +147,7 @@ impl PeerContext {
                 node: peer.node_id,
                 will_store: true,
             },
-            endpoint_rotation: nodes_state.endpoint_offset + peer.node_id.0 as usize,
+            endpoint_offset: nodes_state.endpoint_offset + peer.node_id.0 as usize,
             upgrade_interval: nodes_state.config.endpoint_upgrade_interval,
             node_down_timeout: nodes_state.config.node_down_timeout,
         })
@@ -161,7 +161,7 @@ async fn keep_connected(peer: Arc<Peer>, nodes_state: Weak<NodesState>) {
     };
     let mut selector = EndpointSelector::new(
         peer.node_id,
-        context.endpoint_rotation,
+        context.endpoint_offset,
         context.upgrade_interval,
     );
     drop(context);

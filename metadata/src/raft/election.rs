@@ -60,7 +60,7 @@ pub(super) async fn run_elections(
 ) {
     let (heartbeat_interval, election_timeout) = (
         timing.heartbeat_interval.scaled(),
-        timing.election_max.scaled(),
+        timing.election_timeout_max.scaled(),
     );
     loop {
         let was_blocked = tokio::time::timeout(heartbeat_interval, election_blocked.notified())

@@ -168,7 +168,7 @@ impl RaftGroup {
                 left_at_index,
             )),
         ];
-        let quorum_timeout = 2 * timing.election_max.scaled();
+        let quorum_timeout = 2 * timing.election_timeout_max.scaled();
         Ok(Self {
             id: group,
             raft,
@@ -514,8 +514,8 @@ fn build_raft_config(
     Config {
         cluster_name: format!("group {}", group.0),
         heartbeat_interval: to_millis(timing.heartbeat_interval.scaled()),
-        election_timeout_min: to_millis(timing.election_min.scaled()),
-        election_timeout_max: to_millis(timing.election_max.scaled()),
+        election_timeout_min: to_millis(timing.election_timeout_min.scaled()),
+        election_timeout_max: to_millis(timing.election_timeout_max.scaled()),
         install_snapshot_timeout: 10_000,
         enable_elect: may_campaign,
         max_payload_entries: ENTRIES_PER_MESSAGE_MAX,

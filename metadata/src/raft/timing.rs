@@ -6,11 +6,11 @@ use std::time::Duration;
 pub struct RaftTiming {
     /// The actual gap between heartbeats can be up to 1.5 times this long.
     pub heartbeat_interval: Duration,
-    /// A follower starts an election once the leader has been silent for `election_max` plus a
-    /// random delay. The delay is between `election_min` and `election_max`.
-    pub election_min: Duration,
-    /// See `election_min`.
-    pub election_max: Duration,
+    /// A follower starts an election once the leader has been silent for `election_timeout_max`
+    /// plus a random delay between `election_timeout_min` and `election_timeout_max`.
+    pub election_timeout_min: Duration,
+    /// See `election_timeout_min`.
+    pub election_timeout_max: Duration,
 }
 
 impl Default for RaftTiming {
@@ -18,8 +18,8 @@ impl Default for RaftTiming {
     fn default() -> Self {
         Self {
             heartbeat_interval: Duration::from_millis(250),
-            election_min: Duration::from_millis(600),
-            election_max: Duration::from_millis(1000),
+            election_timeout_min: Duration::from_millis(600),
+            election_timeout_max: Duration::from_millis(1000),
         }
     }
 }

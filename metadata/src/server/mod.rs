@@ -87,7 +87,7 @@ pub struct MetadataServerConfig {
     pub may_bootstrap: bool,
     /// Paths of marker files, outside `dir`, that show that the cluster has been bootstrapped. The
     /// replica creates them after bootstrap, and never bootstraps again while one of them exists.
-    pub bootstrap_markers: Vec<PathBuf>,
+    pub bootstrap_marker_paths: Vec<PathBuf>,
     /// Whether this replica rejoins automatically if its store is lost or damaged. It then chooses
     /// a new id, which replaces the old id in the Raft membership. `id` is thus only its initial
     /// id.
@@ -142,7 +142,7 @@ impl MetadataServerConfig {
             dir,
             index_group_count: 2,
             may_bootstrap: false,
-            bootstrap_markers: Vec::new(),
+            bootstrap_marker_paths: Vec::new(),
             replace_lost: false,
             root_user: None,
             node_suspect_after: Duration::from_millis(NODE_SUSPECT_AFTER_MS),

@@ -389,7 +389,7 @@ impl ChangedKeys {
 
 /// Parses arbitrary bytes as a change log file, and returns the number of records and keys.
 #[cfg(any(test, feature = "fuzzing"))]
-pub(crate) fn read_records(bytes: &[u8]) -> (usize, usize) {
+pub(crate) fn count_records_and_keys(bytes: &[u8]) -> (usize, usize) {
     let (mut record_count, mut key_count) = (0, 0);
     let Ok(mut reader) = RecordReader::new(bytes) else {
         return (0, 0);
@@ -510,11 +510,11 @@ mod tests {
             let mut damaged_bytes = intact_bytes.clone();
             damaged_bytes[offset] ^= 4;
             assert!(
-                read_records(&damaged_bytes).0 < 2,
+                count_records_and_keys(&damaged_bytes).0 < 2,
                 "corruption at offset {offset} was not detected"
             );
         }
-        assert_eq!(read_records(&intact_bytes), (2, 2));
+        assert_eq!(count_records_and_keys(&intact_bytes), (2, 2));
     }
 
     #[test]

@@ -187,7 +187,7 @@ async fn root_user_is_required_only_until_bootstrap_completes() {
         root_user: None,
         ..cluster.server_config(1)
     };
-    let marker_path = &config_without_root.bootstrap_markers[0];
+    let marker_path = &config_without_root.bootstrap_marker_paths[0];
     std::fs::write(marker_path, "another cluster\n").unwrap();
     let error = MetadataServer::start(config_without_root.clone())
         .await
@@ -225,7 +225,7 @@ async fn root_user_is_required_only_until_bootstrap_completes() {
     // Even without bootstrap markers, the replica knows from its store that the cluster exists, so
     // it needs no root user.
     let config_without_markers = MetadataServerConfig {
-        bootstrap_markers: Vec::new(),
+        bootstrap_marker_paths: Vec::new(),
         ..config_without_root
     };
     cluster.servers.insert(

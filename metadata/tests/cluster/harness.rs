@@ -161,7 +161,7 @@ impl Cluster {
         config.log_archive_bytes = self.log_archive_bytes;
         config.index_group_count = 3;
         config.replace_lost = self.replace_lost;
-        config.bootstrap_markers = self.bootstrap_marker_paths(replica_id);
+        config.bootstrap_marker_paths = self.bootstrap_marker_paths(replica_id);
         config.root_user = Some(User {
             access_key: ROOT_ACCESS_KEY.to_owned(),
             secret_key: "secret".to_owned(),

@@ -84,8 +84,8 @@ async fn stale_replicas_do_not_outvote_up_to_date_replica() {
     for (id, election_timeout_ms) in [(1, 4000), (2, 1500), (3, 1500)] {
         let timing = RaftTiming {
             heartbeat_interval: Duration::from_millis(700),
-            election_min: Duration::from_millis(election_timeout_ms),
-            election_max: Duration::from_millis(election_timeout_ms + 500),
+            election_timeout_min: Duration::from_millis(election_timeout_ms),
+            election_timeout_max: Duration::from_millis(election_timeout_ms + 500),
         };
         let config = MetadataServerConfig {
             timing,

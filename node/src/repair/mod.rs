@@ -74,10 +74,11 @@ use tokio::time::{Instant, sleep, timeout};
 /// Interval between repair rounds while the cluster map is unchanged. A new cluster map triggers a
 /// round immediately.
 const ROUND_INTERVAL: Duration = Duration::from_secs(5);
-/// Delay until the next run of `spread_shards`, which relocates shards whose home disks are full.
-/// The first value applies if the last run moved any shards, and the second if it moved none.
-const SPREAD_INTERVALS_BUSY_IDLE: (Duration, Duration) =
-    (Duration::from_secs(10), Duration::from_secs(300));
+/// Delay until the next run of `spread_shards`, which relocates shards whose home disks are full,
+/// if the last run moved any shards.
+const SPREAD_INTERVAL_AFTER_MOVES: Duration = Duration::from_secs(10);
+/// Delay until the next run of `spread_shards` if the last run moved no shards.
+const SPREAD_INTERVAL_IDLE: Duration = Duration::from_secs(300);
 /// Retry interval while the metadata groups are still committing a map change.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -197,9 +198,9 @@ impl RepairWorker {
                     0
                 });
                 let spread_interval = if moved_shard_count > 0 {
-                    SPREAD_INTERVALS_BUSY_IDLE.0
+                    SPREAD_INTERVAL_AFTER_MOVES
                 } else {
-                    SPREAD_INTERVALS_BUSY_IDLE.1
+                    SPREAD_INTERVAL_IDLE
                 };
                 next_spread_at = Instant::now() + spread_interval.scaled();
             }

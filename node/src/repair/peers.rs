@@ -84,10 +84,10 @@ impl PeerConnections {
         let advertised_endpoints = &map.nodes.get(&node)?.endpoints;
         // Choose the first endpoint based on both node ids, so that connections from different
         // nodes spread over the peer's network interfaces.
-        let endpoint_rotation = self.hello.node.0.wrapping_add(node.0) as usize;
+        let endpoint_offset = self.hello.node.0.wrapping_add(node.0) as usize;
         for endpoint in self
             .domain
-            .candidate_endpoints(advertised_endpoints, endpoint_rotation)
+            .candidate_endpoints(advertised_endpoints, endpoint_offset)
         {
             match Peer::connect(&self.domain, &endpoint, &hello).await {
                 Ok(peer) => return Some(peer),

@@ -543,13 +543,13 @@ impl<M> DiskStore<M> {
     /// format that older releases cannot read.
     pub fn set_feature_level(&self, feature_level: Level) {
         if feature_level >= CHECKPOINTED_HEADERS_LEVEL {
-            self.shared_state.enable_header_checkpoints();
+            self.shared_state.include_headers_in_checkpoints();
         }
     }
 
     /// Returns the disk's health and usage.
     pub fn status(&self) -> DiskStatus {
-        let (shard_count, used_bytes) = self.shared_state.live_totals();
+        let (shard_count, used_bytes) = self.shared_state.live_records_and_bytes();
         let health = self.shared_state.health();
         DiskStatus {
             disk: self.settings.disk_id,

@@ -16,7 +16,7 @@ use tenfour_types::shard_service::{ShardError, Topology};
 /// store avoid being generic over the disk type.
 pub(super) trait ErasedDiskState: ShardInventory {
     fn health(&self) -> &DiskHealth;
-    fn live_totals(&self) -> (u64, u64);
+    fn live_records_and_bytes(&self) -> (u64, u64);
     fn shard_capacity_bytes(&self) -> u64;
     fn io_mode(&self) -> IoMode;
     fn damaged_keys(&self) -> Vec<ShardKey>;
@@ -30,7 +30,7 @@ pub(super) trait ErasedDiskState: ShardInventory {
     fn save_topology(&self, topology: &Topology) -> io::Result<()>;
     fn rebuild_progress(&self) -> Option<&ScanProgress>;
     fn is_accepting_requests(&self) -> bool;
-    fn enable_header_checkpoints(&self);
+    fn include_headers_in_checkpoints(&self);
     fn signal_threads_to_stop(&self);
     fn dead_bytes(&self) -> u64;
     fn compaction_rate_and_moved_bytes(&self) -> (&AtomicU64, &AtomicU64);
@@ -40,7 +40,7 @@ impl<D: Disk> ErasedDiskState for Arc<SharedDiskState<D>> {
     fn health(&self) -> &DiskHealth {
         &self.health
     }
-    fn live_totals(&self) -> (u64, u64) {
+    fn live_records_and_bytes(&self) -> (u64, u64) {
         self.space.live_records_and_bytes()
     }
     fn shard_capacity_bytes(&self) -> u64 {
@@ -89,7 +89,7 @@ impl<D: Disk> ErasedDiskState for Arc<SharedDiskState<D>> {
     fn is_accepting_requests(&self) -> bool {
         !self.index.is_broken()
     }
-    fn enable_header_checkpoints(&self) {
+    fn include_headers_in_checkpoints(&self) {
         self.space.lock().include_headers_in_checkpoints();
     }
     fn signal_threads_to_stop(&self) {

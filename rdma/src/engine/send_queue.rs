@@ -32,7 +32,7 @@ pub(crate) enum Operation {
 
 /// The channel on which an operation's result is delivered.
 #[derive(Debug)]
-pub(crate) enum Completer {
+pub(crate) enum CompletionSender {
     /// The operation has no completion of its own. It was posted together with a later operation,
     /// which reports the result for both.
     Unsignaled,
@@ -44,7 +44,7 @@ pub(crate) enum Completer {
 pub(crate) struct PendingOperation {
     pub(crate) sequence_number: u64,
     pub(crate) operation: Operation,
-    pub(crate) completion_sender: Completer,
+    pub(crate) completion_sender: CompletionSender,
     /// The position just past this operation in the shared-memory ring of the `shm` transport.
     /// `None` until the operation is written to that ring, and on other transports.
     pub(crate) ring_end_position: Option<u64>,
@@ -57,22 +57,22 @@ impl PendingOperation {
         // If the waiter is gone, `send` fails, and a READ's buffer is dropped and returns to its
         // pool.
         match (self.completion_sender, self.operation) {
-            (Completer::WithoutBuffer(sender), operation) => {
+            (CompletionSender::WithoutBuffer(sender), operation) => {
                 drop(operation);
                 let _ = sender.send(Ok(()));
             }
-            (Completer::Buffer(sender), Operation::Read { buffer, .. }) => {
+            (CompletionSender::Buffer(sender), Operation::Read { buffer, .. }) => {
                 drop(sender.send(Ok(buffer)));
             }
-            (Completer::Unsignaled | Completer::Buffer(_), _) => {}
+            (CompletionSender::Unsignaled | CompletionSender::Buffer(_), _) => {}
         }
     }
 
     fn report_failure(self, error: OperationError) -> Operation {
         match self.completion_sender {
-            Completer::WithoutBuffer(sender) => drop(sender.send(Err(error))),
-            Completer::Buffer(sender) => drop(sender.send(Err(error))),
-            Completer::Unsignaled => {}
+            CompletionSender::WithoutBuffer(sender) => drop(sender.send(Err(error))),
+            CompletionSender::Buffer(sender) => drop(sender.send(Err(error))),
+            CompletionSender::Unsignaled => {}
         }
         self.operation
     }
@@ -219,7 +219,7 @@ impl SendQueue {
         let mut error = oldest_operation_error;
         let mut operations = Vec::with_capacity(pending_operations.len());
         for entry in pending_operations {
-            let is_signaled = !matches!(entry.completion_sender, Completer::Unsignaled);
+            let is_signaled = !matches!(entry.completion_sender, CompletionSender::Unsignaled);
             operations.push(entry.report_failure(error));
             if is_signaled {
                 error = OperationError::Flushed;
@@ -273,7 +273,7 @@ impl SendQueueState {
     pub(crate) fn push(
         &mut self,
         operation: Operation,
-        completion_sender: Completer,
+        completion_sender: CompletionSender,
     ) -> Result<u64, OperationError> {
         if self.is_failed {
             return Err(OperationError::Flushed);
@@ -307,7 +307,7 @@ mod tests {
                 .lock()
                 .push(
                     send_operation,
-                    Completer::WithoutBuffer(oneshot::channel().0),
+                    CompletionSender::WithoutBuffer(oneshot::channel().0),
                 )
                 .unwrap();
         }

@@ -76,7 +76,7 @@ impl SealedMapping {
     /// They speed up address translation for RDMA devices and CPUs. A hugetlb mapping is fully
     /// resident from the start, and `shm` peers do not accept it.
     #[cfg(feature = "verbs")]
-    pub(super) fn create_for_devices(
+    pub(super) fn create_preferring_hugetlb(
         name: &str,
         bytes: usize,
         partitions: &[NumaPartition],
@@ -106,7 +106,7 @@ impl SealedMapping {
         partitions
             .iter()
             .for_each(|partition| mapping.set_preferred_numa_node(partition));
-        mapping.populate()?;
+        mapping.prefault_pages()?;
         Ok(mapping)
     }
 
@@ -114,7 +114,7 @@ impl SealedMapping {
     /// Otherwise, in a cgroup that allows no huge pages, the first access would raise SIGBUS.
     /// `fallocate` is not used, because it would ignore the preferred NUMA node.
     #[cfg(feature = "verbs")]
-    fn populate(&self) -> io::Result<()> {
+    fn prefault_pages(&self) -> io::Result<()> {
         // SAFETY: the range is this mapping, and the advice changes no contents.
         unsafe {
             madvise(
@@ -284,7 +284,7 @@ mod tests {
         #[cfg(feature = "verbs")]
         for bytes in [HUGE_PAGE_BYTES, HUGE_PAGE_BYTES + 4096] {
             let page_count = (bytes / 4096) as u32;
-            let mapping = SealedMapping::create_for_devices(
+            let mapping = SealedMapping::create_preferring_hugetlb(
                 "tenfour-test",
                 bytes,
                 &[NumaPartition {

@@ -41,13 +41,13 @@ impl Pool {
     /// Like `create_on_numa_nodes`, but uses reserved huge pages (hugetlb) if there are enough.
     /// Shared-memory (`shm`) peers cannot map such a pool.
     #[cfg(feature = "verbs")]
-    pub(crate) fn create_for_devices(
+    pub(crate) fn create_preferring_hugetlb(
         name: &str,
         bytes: usize,
         numa_nodes: impl IntoIterator<Item = usize>,
     ) -> io::Result<Self> {
         Self::with_partitions(bytes, numa_nodes, |bytes, partitions| {
-            SealedMapping::create_for_devices(name, bytes, partitions)
+            SealedMapping::create_preferring_hugetlb(name, bytes, partitions)
         })
     }
 

@@ -8,7 +8,7 @@ use super::ShmLink;
 use super::control::{ControlWord, RING_BYTES};
 use super::descriptor::{DESCRIPTOR_BYTES, Descriptor};
 use crate::engine::grants::ADDRESS_BASE;
-use crate::engine::send_queue::{Completer, Operation, PendingOperation, SendQueueState};
+use crate::engine::send_queue::{CompletionSender, Operation, PendingOperation, SendQueueState};
 use crate::{ConnectionError, OperationError};
 use std::sync::atomic::{Ordering, fence};
 
@@ -35,7 +35,7 @@ impl ShmLink {
     /// these operations complete, so that their space is freed promptly.
     pub(crate) fn post(
         &self,
-        operations: impl Iterator<Item = (Operation, Completer)>,
+        operations: impl Iterator<Item = (Operation, CompletionSender)>,
     ) -> Result<u64, OperationError> {
         let mut last_sequence_number = 0;
         let is_out_of_space = {

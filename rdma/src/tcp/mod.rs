@@ -28,7 +28,7 @@ mod writer;
 
 pub(crate) use setup::{PendingConnection, authenticate_and_read_request, connect};
 
-use crate::engine::send_queue::{Completer, Operation};
+use crate::engine::send_queue::{CompletionSender, Operation};
 use crate::engine::{QueuePair, ShutdownSignal};
 use crate::wire::stream::StreamCiphers;
 use crate::{ConnectionError, OperationError};
@@ -90,7 +90,7 @@ impl TcpLink {
     /// without blocking. Returns the last operation's sequence number.
     pub(crate) fn post(
         &self,
-        operations: impl Iterator<Item = (Operation, Completer)>,
+        operations: impl Iterator<Item = (Operation, CompletionSender)>,
     ) -> Result<u64, OperationError> {
         let mut last_sequence_number = 0;
         {

@@ -33,7 +33,7 @@ use super::message::{Bye, FRAGMENT_BYTES_MAX};
 use super::queue_pair::{DeviceQueuePair, LocalBuffer};
 use crate::OperationError;
 use crate::engine::grants::ADDRESS_BASE;
-use crate::engine::send_queue::{Completer, Operation};
+use crate::engine::send_queue::{CompletionSender, Operation};
 use crate::engine::{QueuePair, ShutdownSignal};
 use crate::memory::AdoptedMemory;
 use bytes::Bytes;
@@ -131,14 +131,14 @@ impl VerbsLink {
     /// space for. Returns the last operation's sequence number.
     pub(crate) fn post(
         &self,
-        chain: impl Iterator<Item = (Operation, Completer)>,
+        chain: impl Iterator<Item = (Operation, CompletionSender)>,
     ) -> Result<u64, OperationError> {
         let mut last_sequence_number = 0;
         {
             let mut state = self.state.lock();
             let mut send_queue = self.pair.send_queue.lock();
             for (operation, completion_sender) in chain {
-                let is_signalled = !matches!(completion_sender, Completer::Unsignaled);
+                let is_signalled = !matches!(completion_sender, CompletionSender::Unsignaled);
                 let work_requests = self.build_work_requests(&operation);
                 last_sequence_number = send_queue.push(operation, completion_sender)?;
                 let request_count = work_requests.len();

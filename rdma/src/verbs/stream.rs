@@ -5,7 +5,7 @@ use super::link::VerbsLink;
 use crate::ConnectionError;
 use crate::config::MESSAGE_BYTES_MAX;
 use crate::engine::receive_queue::Received;
-use crate::engine::send_queue::{Completer, Operation};
+use crate::engine::send_queue::{CompletionSender, Operation};
 use bytes::{Buf, Bytes};
 use std::future::Future;
 use std::io;
@@ -87,7 +87,7 @@ impl AsyncWrite for MessageStream {
             .post(
                 [(
                     Operation::Send { message },
-                    Completer::WithoutBuffer(completion_tx),
+                    CompletionSender::WithoutBuffer(completion_tx),
                 )]
                 .into_iter(),
             )

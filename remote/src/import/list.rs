@@ -39,7 +39,7 @@ type EntryPage<E> = (ConfigVersion, Vec<E>, bool);
 /// An entry of an object or version listing.
 #[async_trait::async_trait]
 trait MergeableEntry: Clone + Send + Sync {
-    const HAS_VERSIONS: bool;
+    const IS_VERSION_LISTING: bool;
     /// Returns the entry's sort position: its key or common prefix, and its version id.
     fn sort_position(&self) -> (&str, VersionId);
     fn from_common_prefix(prefix: String) -> Self;
@@ -54,7 +54,7 @@ trait MergeableEntry: Clone + Send + Sync {
 
 #[async_trait::async_trait]
 impl MergeableEntry for ListEntry {
-    const HAS_VERSIONS: bool = false;
+    const IS_VERSION_LISTING: bool = false;
 
     fn sort_position(&self) -> (&str, VersionId) {
         (self.sort_key(), VersionId::default())
@@ -105,7 +105,7 @@ impl MergeableEntry for ListEntry {
 
 #[async_trait::async_trait]
 impl MergeableEntry for VersionListEntry {
-    const HAS_VERSIONS: bool = true;
+    const IS_VERSION_LISTING: bool = true;
 
     fn sort_position(&self) -> (&str, VersionId) {
         match self {
@@ -227,7 +227,7 @@ impl Import {
         mut source_entries: Vec<E>,
     ) -> Result<EntryPage<E>, ImportError> {
         let query = ListQuery {
-            with_versions: E::HAS_VERSIONS,
+            with_versions: E::IS_VERSION_LISTING,
             prefix: request.prefix.clone(),
             delimiter: request
                 .delimiter
@@ -292,7 +292,7 @@ impl Import {
         prefix: &str,
     ) -> Result<bool, ImportError> {
         let query = ListQuery {
-            with_versions: E::HAS_VERSIONS,
+            with_versions: E::IS_VERSION_LISTING,
             prefix: prefix.to_owned(),
             max_keys: u32::MAX,
             ..ListQuery::default()

@@ -10,14 +10,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 #[derive(Clone, Default)]
 pub struct BodyProgress {
     is_drained: Arc<AtomicBool>,
-    idle_senders: Option<Arc<StalledUploaders>>,
+    stalled_uploaders: Option<Arc<StalledUploaders>>,
 }
 
 impl BodyProgress {
     /// Creates a tracker whose client can be evicted through `stalled_uploaders` when it stalls.
     pub fn new(stalled_uploaders: Arc<StalledUploaders>) -> Self {
         Self {
-            idle_senders: Some(stalled_uploaders),
+            stalled_uploaders: Some(stalled_uploaders),
             ..Self::default()
         }
     }
@@ -34,7 +34,7 @@ impl BodyProgress {
 
     /// Awaits `future`, or returns `None` if the client is evicted for stalling.
     pub async fn unless_evicted<T>(&self, future: impl Future<Output = T>) -> Option<T> {
-        let Some(stalled_uploaders) = &self.idle_senders else {
+        let Some(stalled_uploaders) = &self.stalled_uploaders else {
             return Some(future.await);
         };
         tokio::select! {

@@ -45,7 +45,7 @@ pub fn set_extra_latency(machine: MachineId, latency_ns: u64) {
 }
 
 /// Limits each of a machine's network links to `bytes_per_second`; 0 removes the limit.
-pub fn limit_bandwidth(machine: MachineId, bytes_per_second: u64) {
+pub fn set_bandwidth_limit(machine: MachineId, bytes_per_second: u64) {
     with_world(|world| world.network.set_bandwidth_limit(machine, bytes_per_second));
 }
 

@@ -267,8 +267,8 @@ fn format_usage_with_limit(usage_text: String, limit_text: Option<String>) -> St
     )
 }
 
-fn usage_json((kind, subject_name): (&str, &str), usage: Usage, quota: Quota) -> Value {
-    json!({ kind: subject_name, "objects": usage.objects, "bytes": usage.bytes, "quota_objects": quota.max_objects, "quota_bytes": quota.max_bytes })
+fn usage_json((subject_kind, subject_name): (&str, &str), usage: Usage, quota: Quota) -> Value {
+    json!({ subject_kind: subject_name, "objects": usage.objects, "bytes": usage.bytes, "quota_objects": quota.max_objects, "quota_bytes": quota.max_bytes })
 }
 
 fn format_quota_row(subject_label: String, usage: Usage, quota: Quota) -> Vec<String> {

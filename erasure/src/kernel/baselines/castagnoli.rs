@@ -8,7 +8,7 @@ use std::arch::x86_64::{__m512i, _mm_crc32_u64, _mm512_setzero_si512};
 
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS, TOTAL_SHARDS};
 
-use crate::kernel::dispatch::{check_block, common_length, output_pointers};
+use crate::kernel::dispatch::{assert_valid_block_range, common_length, output_pointers};
 use crate::kernel::vector::{Checksum, Vector};
 use crate::kernel::x86::crc64::split_halves;
 use crate::kernel::x86::crc512::{fold_step, from_lanes, xor_lanes};
@@ -129,7 +129,7 @@ impl Crc32cEncoder {
         block_range: std::ops::Range<usize>,
         non_temporal: bool,
     ) -> [u64; TOTAL_SHARDS] {
-        check_block(&block_range, common_length(data, parity));
+        assert_valid_block_range(&block_range, common_length(data, parity));
         let data_pointers = data.map(<[u8]>::as_ptr);
         let (parity_pointers, is_aligned) = output_pointers::<V>(parity);
         // SAFETY: `self` exists only if the CPU supports the instructions. `block_range` is within

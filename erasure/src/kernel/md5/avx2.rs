@@ -8,7 +8,7 @@ use std::arch::x86_64::{
     _mm256_unpacklo_epi64, _mm256_xor_si256,
 };
 
-use super::{BLOCK_WORDS, Chain, LANES_MAX, Pair, Words, kernel};
+use super::{BLOCK_WORDS, LANES_MAX, LaneWords, Md5State, Pair, kernel};
 
 /// The AVX2 implementation. A value of this type proves that the CPU supports AVX2.
 #[derive(Debug)]
@@ -23,7 +23,7 @@ impl Avx2 {
 #[derive(Clone, Copy)]
 struct WordVector(__m256i);
 
-impl Words for WordVector {
+impl LaneWords for WordVector {
     const LANES: usize = 8;
 
     #[inline(always)]
@@ -142,7 +142,7 @@ impl Words for WordVector {
     }
 
     #[inline(always)]
-    unsafe fn gather_state(stream_states: &[Chain; LANES_MAX], state_word_index: usize) -> Self {
+    unsafe fn gather_state(stream_states: &[Md5State; LANES_MAX], state_word_index: usize) -> Self {
         let mut state_words = [0_u32; 8];
         let mut lane = 0;
         while lane < 8 {
@@ -154,7 +154,11 @@ impl Words for WordVector {
     }
 
     #[inline(always)]
-    unsafe fn scatter_state(self, stream_states: &mut [Chain; LANES_MAX], state_word_index: usize) {
+    unsafe fn scatter_state(
+        self,
+        stream_states: &mut [Md5State; LANES_MAX],
+        state_word_index: usize,
+    ) {
         // SAFETY: both types are 32 bytes, and any bit pattern is a valid `u32`.
         let state_words: [u32; 8] = unsafe { std::mem::transmute(self.0) };
         let mut lane = 0;

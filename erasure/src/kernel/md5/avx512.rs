@@ -9,7 +9,7 @@ use std::arch::x86_64::{
     _mm512_unpacklo_epi32, _mm512_unpacklo_epi64,
 };
 
-use super::{BLOCK_WORDS, Chain, LANES_MAX, Words, kernel};
+use super::{BLOCK_WORDS, LANES_MAX, LaneWords, Md5State, kernel};
 
 /// The AVX-512 implementation. A value of this type proves that the CPU supports AVX-512F.
 #[derive(Debug)]
@@ -34,7 +34,7 @@ impl WordVector {
     }
 }
 
-impl Words for WordVector {
+impl LaneWords for WordVector {
     const LANES: usize = 16;
 
     #[inline(always)]
@@ -135,7 +135,7 @@ impl Words for WordVector {
     }
 
     #[inline(always)]
-    unsafe fn gather_state(stream_states: &[Chain; LANES_MAX], state_word_index: usize) -> Self {
+    unsafe fn gather_state(stream_states: &[Md5State; LANES_MAX], state_word_index: usize) -> Self {
         // SAFETY: the CPU supports the instruction set; all 16 gathered words are within the array.
         Self(unsafe {
             _mm512_i32gather_epi32::<4>(
@@ -146,7 +146,11 @@ impl Words for WordVector {
     }
 
     #[inline(always)]
-    unsafe fn scatter_state(self, stream_states: &mut [Chain; LANES_MAX], state_word_index: usize) {
+    unsafe fn scatter_state(
+        self,
+        stream_states: &mut [Md5State; LANES_MAX],
+        state_word_index: usize,
+    ) {
         // SAFETY: the CPU supports the instruction set; all 16 scattered words are within the
         // array.
         unsafe {

@@ -31,7 +31,7 @@ pub(crate) use portable::{Portable4, compress};
 pub(crate) use {avx2::Avx2, avx512::Avx512};
 
 /// The chaining value of one stream: the words A, B, C and D of RFC 1321.
-pub(crate) type Chain = [u32; 4];
+pub(crate) type Md5State = [u32; 4];
 
 /// Maximum number of streams that any kernel processes in parallel.
 pub(crate) const LANES_MAX: usize = 16;
@@ -52,7 +52,7 @@ pub(crate) trait Kernel: Send + Sync + Debug {
     ///
     /// Panics unless there is one state per input and at most one input per lane. Also panics
     /// unless all inputs have the same length, and that length is a multiple of 64 bytes.
-    fn advance(&self, stream_states: &mut [Chain], inputs: &[&[u8]]);
+    fn advance(&self, stream_states: &mut [Md5State], inputs: &[&[u8]]);
 }
 
 /// The sine-derived constants (RFC 1321, 3.4).
@@ -125,7 +125,7 @@ const SINE_CONSTANTS: [u32; 64] = [
 
 /// A vector with one 32-bit word per stream. All methods are unsafe because they require the CPU to
 /// support the implementation's instruction set.
-trait Words: Copy {
+trait LaneWords: Copy {
     /// Number of streams.
     const LANES: usize;
 
@@ -171,12 +171,16 @@ trait Words: Copy {
     ///
     /// # Safety
     /// The CPU must support the instruction set.
-    unsafe fn gather_state(stream_states: &[Chain; LANES_MAX], state_word_index: usize) -> Self;
+    unsafe fn gather_state(stream_states: &[Md5State; LANES_MAX], state_word_index: usize) -> Self;
     /// The inverse of `gather_state`: writes each lane back to the MD5 state of its stream.
     ///
     /// # Safety
     /// The CPU must support the instruction set.
-    unsafe fn scatter_state(self, stream_states: &mut [Chain; LANES_MAX], state_word_index: usize);
+    unsafe fn scatter_state(
+        self,
+        stream_states: &mut [Md5State; LANES_MAX],
+        state_word_index: usize,
+    );
 }
 
 /// Two vectors used as one, which doubles the lane count. While one vector waits for a result, the
@@ -184,7 +188,7 @@ trait Words: Copy {
 #[derive(Clone, Copy)]
 struct Pair<W>(W, W);
 
-impl<W: Words> Words for Pair<W> {
+impl<W: LaneWords> LaneWords for Pair<W> {
     const LANES: usize = 2 * W::LANES;
 
     #[inline(always)]
@@ -255,7 +259,7 @@ impl<W: Words> Words for Pair<W> {
     }
 
     #[inline(always)]
-    unsafe fn gather_state(stream_states: &[Chain; LANES_MAX], state_word_index: usize) -> Self {
+    unsafe fn gather_state(stream_states: &[Md5State; LANES_MAX], state_word_index: usize) -> Self {
         let mut upper_states = *stream_states;
         upper_states.rotate_left(W::LANES);
         // SAFETY: guaranteed by the caller.
@@ -268,7 +272,11 @@ impl<W: Words> Words for Pair<W> {
     }
 
     #[inline(always)]
-    unsafe fn scatter_state(self, stream_states: &mut [Chain; LANES_MAX], state_word_index: usize) {
+    unsafe fn scatter_state(
+        self,
+        stream_states: &mut [Md5State; LANES_MAX],
+        state_word_index: usize,
+    ) {
         // SAFETY: guaranteed by the caller.
         unsafe {
             self.0.scatter_state(stream_states, state_word_index);
@@ -321,8 +329,8 @@ const fn round_4_word_index(step_index: usize) -> usize {
 /// The CPU must support the instruction set, and `64 * block_count` bytes at each of the first
 /// `W::LANES` inputs must be readable.
 #[inline(always)]
-unsafe fn advance<W: Words>(
-    stream_states: &mut [Chain; LANES_MAX],
+unsafe fn advance<W: LaneWords>(
+    stream_states: &mut [Md5State; LANES_MAX],
     inputs: &[*const u8; LANES_MAX],
     block_count: usize,
 ) {
@@ -362,7 +370,7 @@ unsafe fn advance<W: Words>(
 /// Updates the MD5 state of one stream, like [`compress`], and also extends the stream's
 /// CRC-64/NVME over `blocks`. `blocks` must consist of whole MD5 blocks. `previous_crc` is the CRC
 /// of the bytes before `blocks`. Returns the new CRC.
-pub(crate) fn compress_with_crc(md5_state: &mut Chain, blocks: &[u8], previous_crc: u64) -> u64 {
+pub(crate) fn compress_with_crc(md5_state: &mut Md5State, blocks: &[u8], previous_crc: u64) -> u64 {
     #[cfg(target_arch = "x86_64")]
     if !blocks.is_empty() && is_x86_feature_detected!("pclmulqdq") {
         // SAFETY: the CPU supports these instructions.
@@ -376,9 +384,9 @@ pub(crate) fn compress_with_crc(md5_state: &mut Chain, blocks: &[u8], previous_c
 /// `compress_lanes`. Unused lanes process the first stream's data, and their results are discarded.
 fn advance_padded_lanes(
     lane_count: usize,
-    stream_states: &mut [Chain],
+    stream_states: &mut [Md5State],
     inputs: &[&[u8]],
-    compress_lanes: impl FnOnce(&mut [Chain; LANES_MAX], &[*const u8; LANES_MAX], usize),
+    compress_lanes: impl FnOnce(&mut [Md5State; LANES_MAX], &[*const u8; LANES_MAX], usize),
 ) {
     let Some(first_input) = inputs.first() else {
         return;
@@ -401,7 +409,7 @@ fn advance_padded_lanes(
         first_input.len().is_multiple_of(BLOCK_BYTES),
         "MD5 input length is not a multiple of the block size"
     );
-    let mut lane_states = [Chain::default(); LANES_MAX];
+    let mut lane_states = [Md5State::default(); LANES_MAX];
     let mut input_pointers = [first_input.as_ptr(); LANES_MAX];
     for ((lane_state, pointer), (stream_state, input)) in lane_states
         .iter_mut()
@@ -431,7 +439,7 @@ macro_rules! kernel {
     ($kernel:ident, $name:literal, $narrow:ty, $wide:ty, min_streams $min_streams:literal $(, #[$enable:meta])?) => {
         $(#[$enable])?
         unsafe fn advance_narrow(
-            chains: &mut [$crate::kernel::md5::Chain; $crate::kernel::md5::LANES_MAX],
+            chains: &mut [$crate::kernel::md5::Md5State; $crate::kernel::md5::LANES_MAX],
             inputs: &[*const u8; $crate::kernel::md5::LANES_MAX],
             block_count: usize,
         ) {
@@ -442,7 +450,7 @@ macro_rules! kernel {
 
         $(#[$enable])?
         unsafe fn advance_wide(
-            chains: &mut [$crate::kernel::md5::Chain; $crate::kernel::md5::LANES_MAX],
+            chains: &mut [$crate::kernel::md5::Md5State; $crate::kernel::md5::LANES_MAX],
             inputs: &[*const u8; $crate::kernel::md5::LANES_MAX],
             block_count: usize,
         ) {
@@ -457,15 +465,15 @@ macro_rules! kernel {
             }
 
             fn lanes(&self) -> usize {
-                <$wide as $crate::kernel::md5::Words>::LANES
+                <$wide as $crate::kernel::md5::LaneWords>::LANES
             }
 
             fn min_streams(&self) -> usize {
                 $min_streams
             }
 
-            fn advance(&self, chains: &mut [$crate::kernel::md5::Chain], inputs: &[&[u8]]) {
-                let fits_narrow_vector = inputs.len() <= <$narrow as $crate::kernel::md5::Words>::LANES;
+            fn advance(&self, chains: &mut [$crate::kernel::md5::Md5State], inputs: &[&[u8]]) {
+                let fits_narrow_vector = inputs.len() <= <$narrow as $crate::kernel::md5::LaneWords>::LANES;
                 $crate::kernel::md5::advance_padded_lanes(self.lanes(), chains, inputs, |chains, inputs, block_count| {
                     // SAFETY: `self` exists only if the CPU has the features. Every pointer comes
                     // from a slice of `64 * block_count` bytes.

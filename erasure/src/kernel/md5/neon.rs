@@ -13,7 +13,7 @@ use std::arch::aarch64::{
 };
 
 use super::portable::Lanes;
-use super::{BLOCK_WORDS, Chain, LANES_MAX, Pair, Words, kernel};
+use super::{BLOCK_WORDS, LANES_MAX, LaneWords, Md5State, Pair, kernel};
 
 /// The NEON implementation. A value of this type proves that the CPU supports NEON.
 #[derive(Debug)]
@@ -28,7 +28,7 @@ impl Neon {
 #[derive(Clone, Copy)]
 struct WordVector(uint32x4_t);
 
-impl Words for WordVector {
+impl LaneWords for WordVector {
     const LANES: usize = 4;
 
     #[inline(always)]
@@ -108,7 +108,7 @@ impl Words for WordVector {
     }
 
     #[inline(always)]
-    unsafe fn gather_state(stream_states: &[Chain; LANES_MAX], state_word_index: usize) -> Self {
+    unsafe fn gather_state(stream_states: &[Md5State; LANES_MAX], state_word_index: usize) -> Self {
         let words = [
             stream_states[0][state_word_index],
             stream_states[1][state_word_index],
@@ -120,7 +120,11 @@ impl Words for WordVector {
     }
 
     #[inline(always)]
-    unsafe fn scatter_state(self, stream_states: &mut [Chain; LANES_MAX], state_word_index: usize) {
+    unsafe fn scatter_state(
+        self,
+        stream_states: &mut [Md5State; LANES_MAX],
+        state_word_index: usize,
+    ) {
         let mut words = [0; 4];
         // SAFETY: the CPU supports the instruction set and the array is 16 bytes.
         unsafe { vst1q_u32(words.as_mut_ptr(), self.0) };

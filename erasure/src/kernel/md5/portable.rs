@@ -2,7 +2,7 @@
 //! is hashed in general-purpose registers. For four streams, the compiler either auto-vectorizes
 //! the code, or uses general-purpose registers if the architecture has enough of them.
 
-use super::{BLOCK_WORDS, Chain, LANES_MAX, Words, kernel};
+use super::{BLOCK_WORDS, LANES_MAX, LaneWords, Md5State, kernel};
 
 /// The MD5 implementation that hashes four streams in parallel on any processor.
 #[derive(Debug, Clone, Copy)]
@@ -65,7 +65,7 @@ impl<const N: usize> Lanes<N> {
     }
 }
 
-impl<const N: usize> Words for Lanes<N> {
+impl<const N: usize> LaneWords for Lanes<N> {
     const LANES: usize = N;
 
     #[inline(always)]
@@ -133,7 +133,7 @@ impl<const N: usize> Words for Lanes<N> {
     }
 
     #[inline(always)]
-    unsafe fn gather_state(stream_states: &[Chain; LANES_MAX], state_word_index: usize) -> Self {
+    unsafe fn gather_state(stream_states: &[Md5State; LANES_MAX], state_word_index: usize) -> Self {
         let mut words = [0; N];
         let mut lane = 0;
         while lane < N {
@@ -144,7 +144,11 @@ impl<const N: usize> Words for Lanes<N> {
     }
 
     #[inline(always)]
-    unsafe fn scatter_state(self, stream_states: &mut [Chain; LANES_MAX], state_word_index: usize) {
+    unsafe fn scatter_state(
+        self,
+        stream_states: &mut [Md5State; LANES_MAX],
+        state_word_index: usize,
+    ) {
         let mut lane = 0;
         while lane < N {
             stream_states[lane][state_word_index] = self.0[lane];
@@ -157,7 +161,7 @@ kernel!(Portable4, "portable", WordVector, WordVector, min_streams 3);
 
 /// Runs the MD5 compression function over the whole 64-byte blocks of `input`, and ignores any
 /// remainder.
-pub(crate) fn compress(md5_state: &mut Chain, input: &[u8]) {
+pub(crate) fn compress(md5_state: &mut Md5State, input: &[u8]) {
     let mut lane_states = [*md5_state; LANES_MAX];
     let input_pointers = [input.as_ptr(); LANES_MAX];
     // SAFETY: uses only portable instructions, and the block count is derived from the length of

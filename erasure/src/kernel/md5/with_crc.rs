@@ -8,7 +8,7 @@ use std::arch::x86_64::{
 };
 
 use super::portable::Lanes;
-use super::{BLOCK_BYTES, Chain, LANES_MAX, advance};
+use super::{BLOCK_BYTES, LANES_MAX, Md5State, advance};
 use crate::kernel::x86::crc64::{fold_constants, reduce_to_crc};
 
 /// Number of input bytes that one carry-less multiplication step folds into the CRC state.
@@ -22,7 +22,7 @@ const FOLD_BYTES: usize = size_of::<__m128i>();
 /// The CPU must support PCLMULQDQ.
 #[target_feature(enable = "pclmulqdq")]
 pub(super) unsafe fn compress_and_fold_crc(
-    md5_state: &mut Chain,
+    md5_state: &mut Md5State,
     input: &[u8],
     previous_crc: u64,
 ) -> u64 {

@@ -23,7 +23,7 @@ pub(super) struct Avx2 {
 impl Avx2 {
     pub(super) fn detect() -> Option<Self> {
         is_x86_feature_detected!("avx2").then(|| Self {
-            has_carryless_multiply: crc256::detect(),
+            has_carryless_multiply: crc256::is_supported(),
         })
     }
 }
@@ -36,7 +36,7 @@ impl Vector for V {
     type Factor = [__m256i; 2];
 
     #[inline(always)]
-    unsafe fn factor(constant: u8) -> [__m256i; 2] {
+    unsafe fn prepare_factor(constant: u8) -> [__m256i; 2] {
         let [low_nibble_table, high_nibble_table] = &NIBBLE_TABLES[usize::from(constant)];
         // SAFETY: the CPU supports the instruction set, and each table is 16 bytes long.
         unsafe {
@@ -83,7 +83,7 @@ impl Vector for V {
     }
 
     #[inline(always)]
-    unsafe fn stream(self, destination: *mut u8) {
+    unsafe fn store_non_temporal(self, destination: *mut u8) {
         // SAFETY: the CPU supports the instruction set, 32 bytes are writable, and `destination` is
         // aligned to 32 bytes.
         unsafe { _mm256_stream_si256(destination.cast(), self.0) };

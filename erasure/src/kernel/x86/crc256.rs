@@ -14,7 +14,7 @@ use crate::kernel::x86::crc64;
 
 /// Whether the CPU supports VPCLMULQDQ and PCLMULQDQ. This module also needs AVX2, which the caller
 /// must check for.
-pub(super) fn detect() -> bool {
+pub(super) fn is_supported() -> bool {
     is_x86_feature_detected!("vpclmulqdq") && is_x86_feature_detected!("pclmulqdq")
 }
 

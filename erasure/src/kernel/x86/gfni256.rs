@@ -23,7 +23,7 @@ impl Gfni256 {
     pub(super) fn detect() -> Option<Self> {
         let is_supported = is_x86_feature_detected!("avx2") && is_x86_feature_detected!("gfni");
         is_supported.then(|| Self {
-            has_carryless_multiply: crc256::detect(),
+            has_carryless_multiply: crc256::is_supported(),
         })
     }
 }
@@ -36,7 +36,7 @@ impl Vector for V {
     type Factor = __m256i;
 
     #[inline(always)]
-    unsafe fn factor(constant: u8) -> __m256i {
+    unsafe fn prepare_factor(constant: u8) -> __m256i {
         // SAFETY: the CPU supports the instruction set.
         unsafe { _mm256_set1_epi64x(BIT_MATRICES[usize::from(constant)].cast_signed()) }
     }
@@ -66,7 +66,7 @@ impl Vector for V {
     }
 
     #[inline(always)]
-    unsafe fn stream(self, destination: *mut u8) {
+    unsafe fn store_non_temporal(self, destination: *mut u8) {
         // SAFETY: the CPU supports the instruction set, 32 bytes are writable, and `destination` is
         // aligned to 32 bytes.
         unsafe { _mm256_stream_si256(destination.cast(), self.0) };

@@ -40,7 +40,7 @@ impl Vector for V {
     type Factor = __m512i;
 
     #[inline(always)]
-    unsafe fn factor(constant: u8) -> __m512i {
+    unsafe fn prepare_factor(constant: u8) -> __m512i {
         // SAFETY: the CPU supports the instruction set.
         unsafe { _mm512_set1_epi64(BIT_MATRICES[usize::from(constant)].cast_signed()) }
     }
@@ -70,7 +70,7 @@ impl Vector for V {
     }
 
     #[inline(always)]
-    unsafe fn stream(self, destination: *mut u8) {
+    unsafe fn store_non_temporal(self, destination: *mut u8) {
         // SAFETY: the CPU supports the instruction set, 64 bytes are writable, and `destination` is
         // aligned to 64 bytes.
         unsafe { _mm512_stream_si512(destination.cast(), self.0) };

@@ -29,7 +29,7 @@ impl Vector for V {
     type Factor = [__m128i; 2];
 
     #[inline(always)]
-    unsafe fn factor(constant: u8) -> [__m128i; 2] {
+    unsafe fn prepare_factor(constant: u8) -> [__m128i; 2] {
         let [low_nibble_table, high_nibble_table] = &NIBBLE_TABLES[usize::from(constant)];
         // SAFETY: the CPU supports the instruction set, and each table is 16 bytes long.
         unsafe {
@@ -74,7 +74,7 @@ impl Vector for V {
     }
 
     #[inline(always)]
-    unsafe fn stream(self, destination: *mut u8) {
+    unsafe fn store_non_temporal(self, destination: *mut u8) {
         // SAFETY: the CPU supports the instruction set, 16 bytes are writable, and `destination` is
         // aligned to 16 bytes.
         unsafe { _mm_stream_si128(destination.cast(), self.0) };

@@ -141,7 +141,7 @@ async fn unavailable_configured_transport_is_an_error() {
         matches!(
             error,
             StartError::TransportNotOffered {
-                requested: Provider::Tcp,
+                requested_transport: Provider::Tcp,
                 ..
             }
         ),

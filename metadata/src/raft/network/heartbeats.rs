@@ -128,10 +128,10 @@ impl GroupLiveness {
     ) -> Arc<Self> {
         let (heartbeat_interval, leader_lease_duration) = (
             timing.heartbeat_interval.scaled(),
-            timing.election_max.scaled(),
+            timing.election_timeout_max.scaled(),
         );
         let election_delay =
-            rand::random_range(timing.election_min.scaled()..=leader_lease_duration);
+            rand::random_range(timing.election_timeout_min.scaled()..=leader_lease_duration);
         let (last_heartbeat_at, follower_acks, group_id) =
             (Mutex::default(), Mutex::default(), network.group_id);
         let liveness = Arc::new(Self {

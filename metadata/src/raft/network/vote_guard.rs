@@ -79,7 +79,8 @@ pub(in crate::raft) async fn poll_peer_logs(
     timing: RaftTiming,
 ) {
     let (vote_guard, poll_interval) = (&network.vote_guard, timing.heartbeat_interval.scaled());
-    let deadline = Instant::now() + STARTUP_POLL_ELECTION_TIMEOUTS * timing.election_max.scaled();
+    let deadline =
+        Instant::now() + STARTUP_POLL_ELECTION_TIMEOUTS * timing.election_timeout_max.scaled();
     while Instant::now() < deadline
         && vote_guard.0.lock().committed_log_id.is_none()
         && network.log.last_committed().is_none()

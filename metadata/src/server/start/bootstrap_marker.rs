@@ -42,7 +42,7 @@ pub(in crate::server) async fn write_markers_when_bootstrapped(
         }
     }
     let write_task = tokio::task::spawn_blocking(move || {
-        write_markers(&config.bootstrap_markers, config.cluster);
+        write_markers(&config.bootstrap_marker_paths, config.cluster);
     });
     if let Err(error) = write_task.await {
         tracing::error!(%error, "failed to write the marker files that record that the cluster was bootstrapped");
@@ -185,7 +185,7 @@ pub(in crate::server) fn require_root_user(
 /// Returns the configured paths that may hold a marker for this cluster (see `may_be_marker`).
 fn existing_marker_paths(config: &MetadataServerConfig) -> Vec<PathBuf> {
     config
-        .bootstrap_markers
+        .bootstrap_marker_paths
         .iter()
         .filter(|path| may_be_marker(path, config.cluster))
         .cloned()

@@ -95,7 +95,7 @@ impl ForeignDomain {
             source,
         };
         let (device, port) = find_device(&config).map_err(device_error)?;
-        let pool = Pool::create_for_devices(
+        let pool = Pool::create_preferring_hugetlb(
             &format!("tenfour-{}", config.name),
             pool_bytes,
             device_numa_node(&device.name()),

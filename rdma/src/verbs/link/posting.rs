@@ -102,7 +102,10 @@ impl VerbsLink {
                 ),
                 ControlRequest::InvalidateWindow(window) => {
                     let work_request_kind = WorkRequestKind::Invalidate { key: window.key };
-                    (PostedRequestKind::Unbind(window), work_request_kind)
+                    (
+                        PostedRequestKind::InvalidateWindow(window),
+                        work_request_kind,
+                    )
                 }
                 ControlRequest::ReturnCredits => {
                     state.is_credit_return_queued = false;

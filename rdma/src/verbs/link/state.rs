@@ -116,7 +116,7 @@ pub(super) struct PostedRequest {
 pub(super) enum PostedRequestKind {
     Data,
     BindWindow(Arc<WindowBinding>),
-    Unbind(ClosingWindow),
+    InvalidateWindow(ClosingWindow),
     ReturnCredits,
     Probe,
     Bye,
@@ -177,8 +177,8 @@ impl State {
         match posted_request.kind {
             PostedRequestKind::Data => self.posted_data_request_count -= 1,
             PostedRequestKind::BindWindow(binding) => binding.mark_completed(),
-            PostedRequestKind::Unbind(window) if was_executed => return Some(window),
-            PostedRequestKind::Unbind(window) => self.windows_to_deallocate.push(window),
+            PostedRequestKind::InvalidateWindow(window) if was_executed => return Some(window),
+            PostedRequestKind::InvalidateWindow(window) => self.windows_to_deallocate.push(window),
             PostedRequestKind::ReturnCredits | PostedRequestKind::Probe => {}
             PostedRequestKind::Bye => self.bye_state = ByeState::Sent,
         }
