@@ -256,8 +256,8 @@ impl Acl {
         (!is_default).then(|| serde_json::to_string(&self.grants).unwrap_or_default())
     }
 
-    /// Parses the output of `encode_grants`. If `grants_json` is `None`, returns the default ACL. If
-    /// parsing fails, returns an ACL with no grants.
+    /// Parses the output of `encode_grants`. If `grants_json` is `None`, returns the default ACL.
+    /// If parsing fails, returns an ACL with no grants.
     pub fn from_encoded_grants(owner_id: &str, grants_json: Option<&str>) -> Self {
         let Some(grants_json) = grants_json else {
             return Self::private(owner_id);

@@ -73,8 +73,8 @@ pub fn run(arguments: &FloorsArguments) -> Result<()> {
     Ok(())
 }
 
-/// Times `run_operations`, which returns the number of operations that it ran. Returns the mean cost of one
-/// operation.
+/// Times `run_operations`, which returns the number of operations that it ran. Returns the mean
+/// cost of one operation.
 fn measure_mean_cost(
     name: &'static str,
     run_operations: impl FnOnce() -> io::Result<usize>,

@@ -311,10 +311,10 @@ fn print_measurements(transport: &str, totals_by_case: &[CaseTotals; 3]) {
     );
 }
 
-/// Extrapolates the results to `MODEL_HOST_COUNT` hosts, each with one storage node, one gateway and one
-/// network port. Prints the read throughput to external clients, assuming that only the ports limit
-/// it. Also prints how many CPU cores that throughput needs, based on the measured CPU time per
-/// byte.
+/// Extrapolates the results to `MODEL_HOST_COUNT` hosts, each with one storage node, one gateway
+/// and one network port. Prints the read throughput to external clients, assuming that only the
+/// ports limit it. Also prints how many CPU cores that throughput needs, based on the measured CPU
+/// time per byte.
 fn print_extrapolation(transport: &str, [proxied_totals, direct_totals, _]: &[CaseTotals; 3]) {
     println!(
         "| model: {MODEL_HOST_COUNT} hosts with 400G ports, CPU as over `{transport}` | GB/s | gateway, \

@@ -17,8 +17,8 @@ const PATTERN_BLOCK_BYTES: usize = 1_048_573;
 const FRAME_BYTES: usize = 256 << 10;
 
 /// Deterministic test data, defined by a seed and a length. The first eight bytes are the seed, in
-/// little-endian order. After that, byte *i* is `block[(seed + i) mod PATTERN_BLOCK_BYTES]`, where `block`
-/// is a fixed pseudo-random sequence.
+/// little-endian order. After that, byte *i* is `block[(seed + i) mod PATTERN_BLOCK_BYTES]`, where
+/// `block` is a fixed pseudo-random sequence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pattern {
     seed: u64,

@@ -22,8 +22,8 @@ pub fn resolve_listen_address(host_port: &HostPort) -> Result<SocketAddr> {
     }
 }
 
-/// Like `resolve_listen_address`, but returns the wildcard address if the machine's own name resolves only
-/// to loopback. Use it only for a service that authenticates its peers.
+/// Like `resolve_listen_address`, but returns the wildcard address if the machine's own name
+/// resolves only to loopback. Use it only for a service that authenticates its peers.
 pub fn resolve_or_use_wildcard(host_port: &HostPort) -> Result<SocketAddr> {
     match host_port {
         HostPort::Ip(address) => Ok(*address),

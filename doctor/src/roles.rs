@@ -71,8 +71,8 @@ impl ListenEndpoint {
     }
 
     /// Parses a listen address for shard traffic or RDMA clients. An address may name its transport
-    /// with a `verbs:` or `tcp:` prefix; otherwise `default_transport` applies. Returns `None` for a
-    /// Unix socket.
+    /// with a `verbs:` or `tcp:` prefix; otherwise `default_transport` applies. Returns `None` for
+    /// a Unix socket.
     fn parse_fabric_endpoint(text: &str, default_transport: &str) -> Option<Self> {
         let (transport, address) = match text.split_once(':') {
             Some((transport @ ("verbs" | "tcp"), address)) => (transport, address),

@@ -105,8 +105,8 @@ impl ExtentEncryptor {
         self.encrypt_package_into(plaintext, is_last, output.split_at_mut(start).1);
     }
 
-    /// Like `encrypt_package`, but writes into `output`, which must be [`TRAILER_BYTES`] longer than
-    /// `plaintext`. `output` never holds plaintext, even temporarily.
+    /// Like `encrypt_package`, but writes into `output`, which must be [`TRAILER_BYTES`] longer
+    /// than `plaintext`. `output` never holds plaintext, even temporarily.
     ///
     /// # Panics
     /// If `output` has the wrong length, or `plaintext` exceeds AES-GCM's limit of 64 GiB.
@@ -219,7 +219,8 @@ impl ExtentDecryptor {
 }
 
 impl DataKey {
-    /// Returns an encryptor for the extent that will be stored at `offset_in_stripe` in `stripe_id`.
+    /// Returns an encryptor for the extent that will be stored at `offset_in_stripe` in
+    /// `stripe_id`.
     ///
     /// # Panics
     /// If the operating system's random number generator fails.

@@ -46,7 +46,8 @@ impl WrappingKey {
         LessSafeKey::new(UnboundKey::from(key_material))
     }
 
-    /// Encrypts `data_key`. `associated_data` is authenticated, so unwrapping requires the same value.
+    /// Encrypts `data_key`. `associated_data` is authenticated, so unwrapping requires the same
+    /// value.
     ///
     /// # Panics
     /// If the operating system's random number generator fails.

@@ -327,9 +327,9 @@ fn to_source_coefficients(
     })
 }
 
-/// Inverts the submatrix of the parity matrix with rows `used_parity_rows` and columns `lost_data_indices`, by
-/// Gauss-Jordan elimination. No pivot is zero, because every square submatrix of an MDS code's
-/// parity matrix is nonsingular.
+/// Inverts the submatrix of the parity matrix with rows `used_parity_rows` and columns
+/// `lost_data_indices`, by Gauss-Jordan elimination. No pivot is zero, because every square
+/// submatrix of an MDS code's parity matrix is nonsingular.
 fn invert_parity_submatrix(
     lost_data_indices: &[usize],
     used_parity_rows: &[usize],

@@ -269,9 +269,9 @@ impl Gather {
         }
     }
 
-    /// Like `try_plan_fetches`, but retries if too few shards are available. Each retry uses the latest
-    /// cluster map and connections. Fails if the retries time out, or if too few shards can become
-    /// available.
+    /// Like `try_plan_fetches`, but retries if too few shards are available. Each retry uses the
+    /// latest cluster map and connections. Fails if the retries time out, or if too few shards can
+    /// become available.
     async fn plan_fetches_with_retry(
         &mut self,
     ) -> Result<Vec<(ShardIndex, Range<usize>)>, GatherError> {

@@ -108,8 +108,8 @@ impl Gateway {
     }
 
     /// Runs steps 1 to 6, which write the data durably to stripes without committing them. The
-    /// stripes belong to the metadata group `group_id`. `user_flow` identifies the user, so that waits
-    /// for memory are fair among users.
+    /// stripes belong to the metadata group `group_id`. `user_flow` identifies the user, so that
+    /// waits for memory are fair among users.
     pub(crate) async fn write_stripes(
         &self,
         group_id: MetaGroupId,

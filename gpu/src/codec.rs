@@ -156,7 +156,8 @@ impl<D: Device> DeviceCodec<D> {
     }
 }
 
-/// Whether `shard_bytes` is a valid shard size that fits in a slot, and all `shard_lengths` equal it.
+/// Whether `shard_bytes` is a valid shard size that fits in a slot, and all `shard_lengths` equal
+/// it.
 fn shards_fit_in_slot(shard_bytes: usize, shard_lengths: impl IntoIterator<Item = usize>) -> bool {
     (1..=SHARD_BYTES_MAX).contains(&shard_bytes)
         && shard_bytes.is_multiple_of(SHARD_ALIGN_BYTES)

@@ -172,8 +172,8 @@ impl Gpu {
     }
 
     /// Runs `driver_call` on a separate thread, and waits for at most `STARTUP_TIMEOUT` plus
-    /// `extra_timeout`. A timeout disables the device. Fails without running `driver_call` if the device
-    /// is already disabled.
+    /// `extra_timeout`. A timeout disables the device. Fails without running `driver_call` if the
+    /// device is already disabled.
     fn call_driver_with_timeout<T: Send + 'static>(
         &self,
         extra_timeout: Duration,

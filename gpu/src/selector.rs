@@ -225,8 +225,8 @@ impl<D: Device> CodecSelector<D> {
         }
     }
 
-    /// Runs `codec_call` with the CPU codec on the calling thread, and counts it in `active_cpu_calls`
-    /// meanwhile.
+    /// Runs `codec_call` with the CPU codec on the calling thread, and counts it in
+    /// `active_cpu_calls` meanwhile.
     fn run_on_cpu<T>(&self, codec_call: impl FnOnce(&dyn Codec) -> T) -> T {
         self.counters
             .direct_cpu_stripes

@@ -209,7 +209,8 @@ impl Stripe {
     }
 }
 
-/// The kernels' first parameter: the stripes of one launch. Matches `LaunchStripes` in `kernel/code.cu`.
+/// The kernels' first parameter: the stripes of one launch. Matches `LaunchStripes` in
+/// `kernel/code.cu`.
 #[repr(C)]
 #[derive(Debug)]
 pub(crate) struct LaunchStripes([Stripe; STRIPES_PER_LAUNCH_MAX]);

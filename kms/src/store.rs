@@ -32,8 +32,8 @@ pub trait KeyringStore: Send + Sync {
     /// cluster's machines agree. Returns `None` if it is not known yet.
     async fn cluster_time_s(&self) -> Result<Option<u64>, KeyError>;
 
-    /// Commits the changes if the documents are still at `expected_revision`. Returns `true` once the
-    /// changes are in effect on all gateways, or `false` if the revision has changed.
+    /// Commits the changes if the documents are still at `expected_revision`. Returns `true` once
+    /// the changes are in effect on all gateways, or `false` if the revision has changed.
     async fn commit_changes(
         &self,
         expected_revision: u64,

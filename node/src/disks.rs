@@ -40,8 +40,8 @@ use tokio::time::{sleep, timeout};
 /// Just after a restart, that may be the node's previous process.
 const FAST_RETRY_PERIOD: Duration = Duration::from_secs(5);
 const FAST_RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// Retry interval once `FAST_RETRY_PERIOD` has passed. A disk can stay locked for a long time, because
-/// a killed process exits only after all its disk I/O has returned.
+/// Retry interval once `FAST_RETRY_PERIOD` has passed. A disk can stay locked for a long time,
+/// because a killed process exits only after all its disk I/O has returned.
 const SLOW_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Once the first disk is open, the node waits this long for the others before it starts serving.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(5);

@@ -48,8 +48,8 @@ impl RateLimiter {
         })
     }
 
-    /// Reserves time for `unit_count` units. Returns when their processing may start, or `None` if the
-    /// rate is unlimited. Later callers wait until the reserved time has passed.
+    /// Reserves time for `unit_count` units. Returns when their processing may start, or `None` if
+    /// the rate is unlimited. Later callers wait until the reserved time has passed.
     fn reserve(&self, unit_count: usize, now: Instant) -> Option<Instant> {
         let units_per_second = self.units_per_second.load(Ordering::Relaxed);
         let required_ns = (unit_count as u64)

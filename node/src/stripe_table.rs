@@ -23,8 +23,8 @@ pub(crate) enum RowFetchError {
     UnexpectedResponse,
 }
 
-/// Returns the stripe id just before `stripe_id`. Used as the `after` cursor, it makes a scan start at
-/// `stripe_id`.
+/// Returns the stripe id just before `stripe_id`. Used as the `after` cursor, it makes a scan start
+/// at `stripe_id`.
 pub(crate) fn previous_stripe_id(stripe_id: StripeId) -> Option<StripeId> {
     let previous_id = u128::from_be_bytes(stripe_id.to_bytes()).checked_sub(1);
     previous_id.map(|id| StripeId::from_bytes(id.to_be_bytes()))

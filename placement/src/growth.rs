@@ -61,8 +61,8 @@ impl ClusterMap {
     }
 }
 
-/// Returns the next batch of moves, sized so that about `max_concurrent_moves` slots are moving at once.
-/// Placement groups that tolerate the fewest node losses come first.
+/// Returns the next batch of moves, sized so that about `max_concurrent_moves` slots are moving at
+/// once. Placement groups that tolerate the fewest node losses come first.
 pub fn next_moves(map: &ClusterMap, max_concurrent_moves: usize) -> PendingMoves {
     select_moves(
         map,
@@ -71,12 +71,12 @@ pub fn next_moves(map: &ClusterMap, max_concurrent_moves: usize) -> PendingMoves
     )
 }
 
-/// Returns a few extra moves, to be started although `max_concurrent_moves` slots are already moving. The
-/// extra moves keep rebalancing going while other moves are stuck on full disks or unreadable
-/// stripes.
+/// Returns a few extra moves, to be started although `max_concurrent_moves` slots are already
+/// moving. The extra moves keep rebalancing going while other moves are stuck on full disks or
+/// unreadable stripes.
 ///
-/// To bound the total, each disk has a limit on incoming slots: half of `max_concurrent_moves`, divided
-/// by the number of disks. A disk that has reached this limit receives no extra moves.
+/// To bound the total, each disk has a limit on incoming slots: half of `max_concurrent_moves`,
+/// divided by the number of disks. A disk that has reached this limit receives no extra moves.
 pub fn moves_beyond_limit(map: &ClusterMap, max_concurrent_moves: usize) -> PendingMoves {
     let mut incoming_slot_counts: BTreeMap<DiskId, usize> = BTreeMap::new();
     let moving_slots = map

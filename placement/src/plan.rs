@@ -438,9 +438,9 @@ impl<'a> PlacementTable<'a> {
             .max_by(by_load)
     }
 
-    /// Finds the shortest chain of slot moves that takes one slot off `source_disk` and improves the
-    /// balance without narrowing any row. Each move is in a different row. The result is empty if
-    /// there is no such chain.
+    /// Finds the shortest chain of slot moves that takes one slot off `source_disk` and improves
+    /// the balance without narrowing any row. Each move is in a different row. The result is empty
+    /// if there is no such chain.
     fn find_balancing_move_chain(
         &self,
         source_disk: usize,
@@ -577,7 +577,8 @@ impl<'a> PlacementTable<'a> {
         self.rows[group_index][shard_index] != self.initial_rows[group_index][shard_index]
     }
 
-    /// Assigns a slot to `disk_index`. Returns the previous disk, or `disk_index` if the slot was vacant.
+    /// Assigns a slot to `disk_index`. Returns the previous disk, or `disk_index` if the slot was
+    /// vacant.
     fn assign_slot(
         &mut self,
         (group_index, shard_index): SlotPosition,

@@ -221,8 +221,8 @@ impl Request<'_> {
         self
     }
 
-    /// Sets a streamed body of exactly `body_bytes` bytes. The signature does not cover the body. If the
-    /// stream fails, the connection is closed, so the remote stores nothing.
+    /// Sets a streamed body of exactly `body_bytes` bytes. The signature does not cover the body.
+    /// If the stream fails, the connection is closed, so the remote stores nothing.
     pub fn streaming_body<E: Into<BoxError>>(
         mut self,
         body_bytes: u64,

@@ -333,8 +333,8 @@ pub async fn ensure_no_misplaced_shards(
     }
 }
 
-/// Permanently removes a node. Call [`close_to_writes`] first. The node must hold no data that is still
-/// needed.
+/// Permanently removes a node. Call [`close_to_writes`] first. The node must hold no data that is
+/// still needed.
 pub async fn remove_closed_node(
     metadata: &Metadata,
     node: NodeId,

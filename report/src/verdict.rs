@@ -1,5 +1,5 @@
-//! Turns the collected [`ClusterHealth`] of a cluster into a verdict. Each health check may produce a
-//! *finding*, which is a severity and a message. The worst finding gives the verdict its severity
+//! Turns the collected [`ClusterHealth`] of a cluster into a verdict. Each health check may produce
+//! a *finding*, which is a severity and a message. The worst finding gives the verdict its severity
 //! and its one-sentence summary.
 
 use crate::disks::describe_offline_disks;

@@ -38,7 +38,8 @@ impl Backoff {
     }
 }
 
-/// Returns a random duration between zero and `duration`. `random_bits` must be uniformly distributed.
+/// Returns a random duration between zero and `duration`. `random_bits` must be uniformly
+/// distributed.
 pub fn jitter(duration: Duration, random_bits: u32) -> Duration {
     duration.mul_f64(f64::from(random_bits) / f64::from(u32::MAX))
 }

@@ -67,8 +67,8 @@ pub const CONFIG_ENTRIES_MAX: u64 = 1_000_000;
 /// Number of recent configuration versions whose changes the metadata service keeps. A process
 /// whose cache is further behind must reload the whole configuration.
 pub const CONFIG_LOG_VERSIONS: u64 = 16_384;
-/// Maximum combined size in bytes of one bucket's lifecycle, notification, replication, CORS and tag
-/// settings. The limit ensures that each settings document fits into one Raft entry.
+/// Maximum combined size in bytes of one bucket's lifecycle, notification, replication, CORS and
+/// tag settings. The limit ensures that each settings document fits into one Raft entry.
 pub const BUCKET_SETTINGS_BYTES_MAX: usize = 1000 << 10;
 /// Bytes of settings per bucket that do not count against [`OWNER_SETTINGS_BYTES_MAX`].
 pub const BUCKET_SETTINGS_EXEMPT_BYTES: usize = 16 << 10;

@@ -109,8 +109,8 @@ impl ShardHeader {
     /// Writes a zeroed stamp, the header and the block table into `out`, which must be exactly
     /// [`payload_offset_bytes`] long.
     ///
-    /// `compute_crc64` must compute CRC-64/NVME. Returns `false` if the length of `out` or `block_crcs`
-    /// does not match the payload length. The contents of `out` are then unspecified.
+    /// `compute_crc64` must compute CRC-64/NVME. Returns `false` if the length of `out` or
+    /// `block_crcs` does not match the payload length. The contents of `out` are then unspecified.
     #[must_use]
     pub fn write(
         &self,

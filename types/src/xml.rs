@@ -17,8 +17,8 @@ pub fn element_contents<'a>(xml: &'a str, name: &'a str) -> impl Iterator<Item =
     elements_with_any_name(xml, [name]).map(|(_, content)| content)
 }
 
-/// Like [`element_contents`], but matches any of several names. Returns the name and content of each
-/// element, in document order.
+/// Like [`element_contents`], but matches any of several names. Returns the name and content of
+/// each element, in document order.
 pub fn elements_with_any_name<'a, const N: usize>(
     xml: &'a str,
     names: [&'a str; N],

@@ -106,8 +106,8 @@ impl SessionCache {
     }
 }
 
-/// Parses an identity policy. If `policy_text` is invalid, substitutes `DENY_ALL_POLICY` under the same
-/// name. Returns `None` only if `DENY_ALL_POLICY` itself fails to parse.
+/// Parses an identity policy. If `policy_text` is invalid, substitutes `DENY_ALL_POLICY` under the
+/// same name. Returns `None` only if `DENY_ALL_POLICY` itself fails to parse.
 fn compile_identity_policy(name: String, policy_text: &str) -> Option<Arc<NamedPolicy>> {
     let policy = Policy::parse_identity(policy_text)
         .or_else(|_| Policy::parse_identity(DENY_ALL_POLICY))

@@ -310,8 +310,8 @@ impl Operator {
         }))
     }
 
-    /// Whether `request_value` matches any of the values that the policy lists. Returns `None` if `request_value`
-    /// has the wrong type for the operator.
+    /// Whether `request_value` matches any of the values that the policy lists. Returns `None` if
+    /// `request_value` has the wrong type for the operator.
     fn matches(&self, request_value: &str, request: &Request<'_>) -> Option<bool> {
         Some(match self {
             Self::String(patterns) => patterns

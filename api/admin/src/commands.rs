@@ -1,9 +1,9 @@
 //! The interface between the admin API and the CLI commands that a gateway runs for an operator
 //! (`tenfour status`, `tenfour top` and `tenfour admin`).
 //!
-//! The `cli` crate implements the commands, and passes them to the gateway through the [`CommandRegistry`]
-//! trait. This crate authenticates, authorizes and audits each call, and sends the command's
-//! [`CommandEvent`]s to the client.
+//! The `cli` crate implements the commands, and passes them to the gateway through the
+//! [`CommandRegistry`] trait. This crate authenticates, authorizes and audits each call, and sends
+//! the command's [`CommandEvent`]s to the client.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -19,8 +19,8 @@ pub const EVENT_STREAM_MEDIA_TYPE: &str = "application/x-ndjson";
 
 /// The commands that a gateway can run.
 pub trait CommandRegistry: Send + Sync + std::fmt::Debug {
-    /// Validates the arguments of the command `command_name`, such as `admin/node/drain`, without running
-    /// it.
+    /// Validates the arguments of the command `command_name`, such as `admin/node/drain`, without
+    /// running it.
     fn prepare(
         &self,
         command_name: &str,

@@ -225,7 +225,8 @@ pub struct RelaySource {
 }
 
 impl RelaySource {
-    /// Reads `total_bytes` bytes from `stream`, and computes a checksum for each of `checksum_kinds`.
+    /// Reads `total_bytes` bytes from `stream`, and computes a checksum for each of
+    /// `checksum_kinds`.
     pub fn new(
         stream: Box<dyn BodyStream>,
         total_bytes: u64,

@@ -1,8 +1,8 @@
 //! The RDMA server's state at three levels: per server, per session and per request. A session is
 //! one logged-in client connection.
 //!
-//! Invariant: each request gets exactly one response, from [`SessionContext::finish_request`]. After that,
-//! the client may reuse the request's id.
+//! Invariant: each request gets exactly one response, from [`SessionContext::finish_request`].
+//! After that, the client may reuse the request's id.
 
 use crate::channel::MessageSender;
 use crate::copies::ObjectCopies;

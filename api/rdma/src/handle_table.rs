@@ -49,8 +49,8 @@ impl HandleTable {
         id
     }
 
-    /// Returns the handle's object version. Fails unless `bucket_name` and `key` name that object. The
-    /// check ensures that the request's audit record names the right object.
+    /// Returns the handle's object version. Fails unless `bucket_name` and `key` name that object.
+    /// The check ensures that the request's audit record names the right object.
     pub(super) fn get(
         &self,
         id: u64,

@@ -442,8 +442,8 @@ impl SessionContext {
         })
     }
 
-    /// Receives and stores a body. `default_checksum_kind` is the checksum algorithm to store if the client
-    /// gives no checksum.
+    /// Receives and stores a body. `default_checksum_kind` is the checksum algorithm to store if
+    /// the client gives no checksum.
     pub(super) async fn receive_and_store_body(
         &self,
         access: &AccessRequest,

@@ -12,8 +12,8 @@ use tenfour_ops::key_usage::KeyUsageRecorder;
 
 /// Creates the non-S3 routes for one listening socket.
 pub trait RouteProvider: Sync {
-    /// Creates the routes of the IAM, STS and admin APIs. They share `key_usage_recorder` with the S3 API,
-    /// so that each use of an access key is recorded once.
+    /// Creates the routes of the IAM, STS and admin APIs. They share `key_usage_recorder` with the
+    /// S3 API, so that each use of an access key is recorded once.
     fn admin_api_routes(
         &self,
         key_usage_recorder: KeyUsageRecorder,
@@ -39,7 +39,7 @@ pub trait ConsoleRoutes: Send + Sync {
     /// Serves a console page, or returns `None` to pass the request on to [`AdminApiRoutes`] or S3.
     /// `is_tls` says whether the client connected over TLS, either directly or to a trusted proxy.
     async fn handle(&self, parts: &Parts, is_tls: bool) -> Option<HttpResponse>;
-    /// Adds sandbox headers to a response from S3 or [`AdminApiRoutes`], so that stored objects cannot
-    /// run scripts in the console's origin.
+    /// Adds sandbox headers to a response from S3 or [`AdminApiRoutes`], so that stored objects
+    /// cannot run scripts in the console's origin.
     fn add_sandbox_headers(&self, headers: &mut HeaderMap);
 }

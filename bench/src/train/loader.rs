@@ -225,9 +225,9 @@ struct SimulatedGpu {
 }
 
 impl SimulatedGpu {
-    /// Accepts a batch that arrives at `now`. `batch_fraction` is its size relative to a full batch.
-    /// Returns the time at which its computation starts, which is also when the GPU can accept the
-    /// next batch.
+    /// Accepts a batch that arrives at `now`. `batch_fraction` is its size relative to a full
+    /// batch. Returns the time at which its computation starts, which is also when the GPU can
+    /// accept the next batch.
     fn accept_batch(&mut self, now: Instant, batch_fraction: f64) -> Instant {
         self.idle_time += now.saturating_duration_since(self.busy_until);
         let starts_at = now.max(self.busy_until);

@@ -113,8 +113,8 @@ impl DataSet {
     }
 }
 
-/// Splits the images into tar shards of about `target_shard_bytes` bytes, as evenly as possible without
-/// splitting an image.
+/// Splits the images into tar shards of about `target_shard_bytes` bytes, as evenly as possible
+/// without splitting an image.
 fn split_into_shards(image_sizes: &[u64], target_shard_bytes: u64) -> Vec<Range<usize>> {
     let total_bytes: u64 = image_sizes.iter().copied().map(member_bytes).sum();
     let shard_count =

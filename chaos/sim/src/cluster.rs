@@ -229,8 +229,8 @@ impl Cluster {
         Ok(config::read_toml_file::<CommonConfig>(Path::new(CLUSTER_SECTION_FILE))?.cluster)
     }
 
-    /// Marks a machine as deliberately stopped, so that `restart_exited_servers` does not restart its server.
-    /// [`Cluster::start_server`] clears the mark.
+    /// Marks a machine as deliberately stopped, so that `restart_exited_servers` does not restart
+    /// its server. [`Cluster::start_server`] clears the mark.
     pub fn mark_stopped(&self, machine: MachineId) {
         self.stopped_machines.borrow_mut().insert(machine);
         self.pending_restarts.borrow_mut().remove(&machine);

@@ -60,8 +60,8 @@ impl HandleReport {
     }
 }
 
-/// Runs the workload until `deadline`. `gateway_addresses` holds the HTTP address and the RDMA address of
-/// each gateway.
+/// Runs the workload until `deadline`. `gateway_addresses` holds the HTTP address and the RDMA
+/// address of each gateway.
 pub async fn run_handle_workload(
     metadata: Metadata,
     gateway_addresses: Vec<(String, String)>,

@@ -147,9 +147,9 @@ pub async fn compare_replica_states(metadata: &Metadata, replica_count: usize) -
     violations
 }
 
-/// Checks that all replicas report the same digest. Each entry of `replica_digests` holds a replica's
-/// address, its log index and the digest of its tables. Returns `None` if they cannot be compared
-/// yet, because a replica is missing or the log indexes differ.
+/// Checks that all replicas report the same digest. Each entry of `replica_digests` holds a
+/// replica's address, its log index and the digest of its tables. Returns `None` if they cannot be
+/// compared yet, because a replica is missing or the log indexes differ.
 fn compare_digests(
     replica_digests: &[(HostPort, u64, [u8; 16])],
     replica_count: usize,

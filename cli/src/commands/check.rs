@@ -42,8 +42,8 @@ pub async fn run(session: &Session, required_tolerance: RequiredTolerance) -> Re
     check_result.map(drop).map_err(|_| CheckFailed.into())
 }
 
-/// Formats the result of a check as an output line and as JSON. `check_result` holds a summary if the
-/// check passed, and the problems if it failed.
+/// Formats the result of a check as an output line and as JSON. `check_result` holds a summary if
+/// the check passed, and the problems if it failed.
 pub fn format_check_result(check_result: &Result<String>) -> (String, Value) {
     let (label, text) = match check_result {
         Ok(summary) => ("OK", summary.clone()),

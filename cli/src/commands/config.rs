@@ -72,8 +72,8 @@ pub struct CheckArguments {
     /// The configuration file to check.
     #[arg(value_name = "FILE", default_value = config::DEFAULT_SHARED_FILE_PATH)]
     file: PathBuf,
-    /// Also check the keys, certificates, disks and addresses on this machine. Implied for a file in
-    /// /etc/tenfour.
+    /// Also check the keys, certificates, disks and addresses on this machine. Implied for a file
+    /// in /etc/tenfour.
     #[arg(long)]
     local: bool,
     /// Name under which this machine is listed in a shared file [default: its host name]. Implies

@@ -229,8 +229,8 @@ impl Session {
         key_settings.load_keys_config()
     }
 
-    /// Calls `use_gateway` with a gateway. If the command runs inside a gateway, that gateway is used.
-    /// Otherwise a temporary gateway is started with `fabric` and `keys_config`.
+    /// Calls `use_gateway` with a gateway. If the command runs inside a gateway, that gateway is
+    /// used. Otherwise a temporary gateway is started with `fabric` and `keys_config`.
     pub async fn with_gateway<T>(
         &self,
         fabric: Fabric,

@@ -301,8 +301,8 @@ impl<'a> DemoRun<'a> {
         Ok(())
     }
 
-    /// Verifies every shard of every stripe except those in `skipped_stripe_ids`. Returns the ids of
-    /// the stripes that it checked.
+    /// Verifies every shard of every stripe except those in `skipped_stripe_ids`. Returns the ids
+    /// of the stripes that it checked.
     async fn check_stripes_have_all_shards(
         &mut self,
         check_label: &str,

@@ -142,7 +142,8 @@ impl ImportFixture {
         });
     }
 
-    /// Repeats the tenfour command in `command_line` until its JSON output satisfies `is_expected_output`.
+    /// Repeats the tenfour command in `command_line` until its JSON output satisfies
+    /// `is_expected_output`.
     fn poll_command_until(&self, command_line: &str, is_expected_output: impl Fn(&Value) -> bool) {
         let started_at = Instant::now();
         loop {

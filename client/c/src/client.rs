@@ -165,8 +165,8 @@ extern "C" fn tenfour_client_free(client: Handle<Client>) {
             std::mem::forget(client);
         } else if std::ptr::eq(CALLBACK_CLIENT.get(), &*client) {
             client.cancel_calls_and_wait(1);
-            // The client is being freed from one of its own completion callbacks. `shut_down` waits for
-            // that callback to return, so run `shut_down` on another thread.
+            // The client is being freed from one of its own completion callbacks. `shut_down` waits
+            // for that callback to return, so run `shut_down` on another thread.
             drop(
                 std::thread::Builder::new()
                     .name("tenfour-end".to_owned())

@@ -572,8 +572,8 @@ impl Client {
         self.run_gpu_call(region, len, compute_digest).await
     }
 
-    /// Runs `gpu_call` on a blocking thread, because GPU driver calls block. `gpu_call` receives the
-    /// region's allocation, and the region's offset in it. The timeout is the same as for
+    /// Runs `gpu_call` on a blocking thread, because GPU driver calls block. `gpu_call` receives
+    /// the region's allocation, and the region's offset in it. The timeout is the same as for
     /// transferring `transfer_bytes` bytes to a gateway.
     async fn run_gpu_call<T: Send + 'static>(
         &self,

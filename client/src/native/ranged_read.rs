@@ -33,8 +33,8 @@ impl SplitRead {
         )
     }
 
-    /// Plans the read of the version and range that `head_response` describes. Fails if the range does not
-    /// fit in `buffer_bytes` bytes.
+    /// Plans the read of the version and range that `head_response` describes. Fails if the range
+    /// does not fit in `buffer_bytes` bytes.
     pub(super) fn from_head(
         head_response: Head,
         buffer_bytes: usize,

@@ -61,8 +61,8 @@ impl Drop for JoinBundle {
     }
 }
 
-/// Returns the handler for join requests. `replica_config` is the replica's configuration, which was
-/// read from `config_path`.
+/// Returns the handler for join requests. `replica_config` is the replica's configuration, which
+/// was read from `config_path`.
 pub fn join_handler(config_path: PathBuf, replica_config: MetaFile) -> JoinHandler {
     Arc::new(move |join_request| {
         build_bundle(&config_path, &replica_config, join_request)

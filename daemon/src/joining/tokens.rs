@@ -39,8 +39,8 @@ pub fn list_records(config: &Config) -> BTreeMap<u64, TokenRecord> {
         .collect()
 }
 
-/// Returns the document update that stores a token's record, or that deletes the record if `token_record`
-/// is `None`.
+/// Returns the document update that stores a token's record, or that deletes the record if
+/// `token_record` is `None`.
 pub fn document_update(
     token_id: u64,
     token_record: Option<&TokenRecord>,

@@ -85,9 +85,9 @@ pub fn ensure_master_key_file(
     }
 }
 
-/// Returns the encryption key settings from the last start of the cluster in `cluster_dir`. The cluster's
-/// directory may have been moved or copied since then, so a master key path inside the old
-/// directory is rewritten to point into `cluster_dir`.
+/// Returns the encryption key settings from the last start of the cluster in `cluster_dir`. The
+/// cluster's directory may have been moved or copied since then, so a master key path inside the
+/// old directory is rewritten to point into `cluster_dir`.
 pub fn read_last_key_settings(cluster_dir: &Path) -> Result<GatewayKeySettings> {
     let config_path = cluster_dir.join("gateway-1/config.toml");
     let mut key_settings = read_gateway_key_settings(&config_path)?;

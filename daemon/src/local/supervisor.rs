@@ -372,9 +372,9 @@ async fn next_line_or_pending<R: tokio::io::AsyncBufRead + Unpin>(
     }
 }
 
-/// Waits until the process should be started again: on `ControlMessage::Start`, or after `restart_delay`
-/// if it is set. A `Kill` or `Stop` message cancels the automatic restart. Returns `false` if the
-/// control channel is closed.
+/// Waits until the process should be started again: on `ControlMessage::Start`, or after
+/// `restart_delay` if it is set. A `Kill` or `Stop` message cancels the automatic restart. Returns
+/// `false` if the control channel is closed.
 async fn wait_for_restart(
     control_rx: &mut mpsc::Receiver<ControlMessage>,
     restart_delay: Option<Duration>,

@@ -9,8 +9,8 @@ use anyhow::Result;
 use std::io::IsTerminal;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Applies the logging options in `process_file`, and reloads them from the configuration file on each
-/// SIGHUP.
+/// Applies the logging options in `process_file`, and reloads them from the configuration file on
+/// each SIGHUP.
 pub(super) fn apply_and_reload_on_sighup<T: ProcessFile + LogOptions>(
     arguments: &ProcessArguments,
     process_file: &T,

@@ -283,8 +283,8 @@ fn should_wait_for_disks(error: &StartError, node_file: &NodeFile) -> bool {
     error.is_missing() && !node_file.disks.iter().any(|section| section.replace_lost)
 }
 
-/// Sends heartbeats, starting after `initial_delay`, until `operation` completes. Opening large disks
-/// can take so long that the node would otherwise be marked out.
+/// Sends heartbeats, starting after `initial_delay`, until `operation` completes. Opening large
+/// disks can take so long that the node would otherwise be marked out.
 async fn heartbeat_while_running<T, B: Future>(
     initial_delay: Duration,
     send_heartbeat: impl Fn() -> B,

@@ -51,9 +51,9 @@ pub trait Codec: Send + Sync + Debug {
         sums: Option<&mut [BlockSums; TOTAL_SHARDS]>,
     ) -> Result<(), CodecError>;
 
-    /// Reconstructs missing shards. `present_shards` must hold at least 10 of the 14 shards. Each entry of
-    /// `rebuild_buffers` is a shard index and the buffer that receives that shard. Other missing shards are
-    /// not computed.
+    /// Reconstructs missing shards. `present_shards` must hold at least 10 of the 14 shards. Each
+    /// entry of `rebuild_buffers` is a shard index and the buffer that receives that shard. Other
+    /// missing shards are not computed.
     ///
     /// All slices must have the same length, as in [`encode`](Codec::encode).
     fn reconstruct(
@@ -103,9 +103,9 @@ pub trait Codec: Send + Sync + Debug {
         Ok(())
     }
 
-    /// Updates `parity` after the contents of data shard `data_shard_index` change from `old_data` to `new_data`. The
-    /// other nine data shards are not needed. All slices must have the same length, as in
-    /// [`encode`](Codec::encode).
+    /// Updates `parity` after the contents of data shard `data_shard_index` change from `old_data`
+    /// to `new_data`. The other nine data shards are not needed. All slices must have the same
+    /// length, as in [`encode`](Codec::encode).
     fn update(
         &self,
         data_shard_index: usize,

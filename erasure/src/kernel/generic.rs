@@ -268,8 +268,8 @@ pub(super) unsafe fn syndrome<
     outputs: &[*mut u8; PARITY_SHARDS],
     shard_bytes: usize,
 ) {
-    // SAFETY: guaranteed by the caller. `shard_bytes` is a multiple of the vector size, so no access goes
-    // past it.
+    // SAFETY: guaranteed by the caller. `shard_bytes` is a multiple of the vector size, so no
+    // access goes past it.
     unsafe {
         let constants = ParityConstants::<V>::new();
         let factors = prepare_factors::<V, PARITY_SHARDS, ROWS>(syndrome_matrix);
@@ -328,8 +328,8 @@ pub(super) unsafe fn correct<V: Vector, const COLLINEAR: bool, const STREAM: boo
     outputs: &[*mut u8; PARITY_SHARDS],
     shard_bytes: usize,
 ) {
-    // SAFETY: guaranteed by the caller. `shard_bytes` is a multiple of the vector size, so no access goes
-    // past it.
+    // SAFETY: guaranteed by the caller. `shard_bytes` is a multiple of the vector size, so no
+    // access goes past it.
     unsafe {
         let third_basis_factors = [
             V::prepare_factor(third_basis_coefficients[0]),
@@ -394,8 +394,8 @@ pub(super) unsafe fn update<V: Vector>(
     parity: &[*mut u8; PARITY_SHARDS],
     shard_bytes: usize,
 ) {
-    // SAFETY: guaranteed by the caller. `shard_bytes` is a multiple of the vector size, so no access goes
-    // past it.
+    // SAFETY: guaranteed by the caller. `shard_bytes` is a multiple of the vector size, so no
+    // access goes past it.
     unsafe {
         let factors = prepare_factors::<V, 1, PARITY_SHARDS>(&[
             [parity_coefficients[0]],

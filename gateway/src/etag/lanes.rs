@@ -13,7 +13,8 @@
 //!
 //! Hashing starts when a caller awaits a run, when enough runs are queued to fill all lanes, or
 //! when every open stream has a queued run. The last rule means that a lone stream is hashed
-//! without delay. A thread forms a new batch after it has hashed [`BATCH_BYTES_PER_STREAM`] of each stream.
+//! without delay. A thread forms a new batch after it has hashed [`BATCH_BYTES_PER_STREAM`] of each
+//! stream.
 //!
 //! The queue of runs needs no size limit. Its chunks live in the bounded pool of RDMA-registered
 //! memory, and each request holds only a few stripes.
@@ -411,8 +412,8 @@ impl<P: AsRef<[u8]>> PoolState<P> {
         }
     }
 
-    /// Hashes about [`BATCH_BYTES_PER_STREAM`] of each stream in the batch. Stops early if any stream's run
-    /// ends.
+    /// Hashes about [`BATCH_BYTES_PER_STREAM`] of each stream in the batch. Stops early if any
+    /// stream's run ends.
     fn hash_batch(&self, active_streams: &mut [ActiveStream<P>]) {
         let started_at = Instant::now();
         let (mut total_bytes, mut bytes_per_stream) = (0, 0);

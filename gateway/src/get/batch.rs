@@ -133,8 +133,8 @@ impl Gateway {
         Ok(lookup)
     }
 
-    /// Implements [`tenfour_ops::Backend::prefetch_bodies`]. Until the client consumes the fetched data,
-    /// other requests may evict it to reclaim its memory.
+    /// Implements [`tenfour_ops::Backend::prefetch_bodies`]. Until the client consumes the fetched
+    /// data, other requests may evict it to reclaim its memory.
     pub(crate) async fn prefetch_many(
         &self,
         bodies: Vec<&mut Box<dyn BodyStream>>,

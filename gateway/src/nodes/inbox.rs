@@ -51,8 +51,8 @@ impl<T> Inbox<T> {
         }
     }
 
-    /// Waits for `min_response_count` responses or for one urgent response, then takes all that have
-    /// arrived.
+    /// Waits for `min_response_count` responses or for one urgent response, then takes all that
+    /// have arrived.
     pub(crate) async fn wait_and_take(&self, min_response_count: usize) -> Vec<T> {
         poll_fn(|context| {
             let mut state = self.state.lock();

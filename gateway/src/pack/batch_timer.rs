@@ -72,8 +72,8 @@ impl BatchTimer {
         self.started_batch_count
     }
 
-    /// Records that a batch of `object_count` objects has finished. `pending_object_count` is the number
-    /// of objects that are already waiting for the next batch.
+    /// Records that a batch of `object_count` objects has finished. `pending_object_count` is the
+    /// number of objects that are already waiting for the next batch.
     pub(super) fn finish_batch(
         &mut self,
         batch_number: u64,

@@ -164,8 +164,8 @@ impl StripePlanner {
         Ok(builder)
     }
 
-    /// Records that `received_bytes` of the object were received into a stripe, which took `elapsed`. Also
-    /// updates the estimate of the client's rate.
+    /// Records that `received_bytes` of the object were received into a stripe, which took
+    /// `elapsed`. Also updates the estimate of the client's rate.
     pub(super) fn record_received(
         &mut self,
         received_bytes: usize,

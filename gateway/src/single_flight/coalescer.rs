@@ -1,9 +1,9 @@
 //! Coalesces concurrent identical queries. Queries are identical if they have the same key, of type
 //! `K`. `A` is the type of the response.
 //!
-//! The first `QUERIES_IN_FLIGHT_MAX` callers send their own queries immediately. Callers that arrive while
-//! those queries are in flight wait for one *shared query*, which is sent as soon as an earlier
-//! query completes.
+//! The first `QUERIES_IN_FLIGHT_MAX` callers send their own queries immediately. Callers that
+//! arrive while those queries are in flight wait for one *shared query*, which is sent as soon as
+//! an earlier query completes.
 //!
 //! Invariant: a response goes only to callers that arrived before its query was sent, so
 //! linearizable reads stay linearizable.

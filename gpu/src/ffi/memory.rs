@@ -95,8 +95,8 @@ impl fmt::Debug for PinnedMemory {
     }
 }
 
-/// A range of host memory that is registered with the driver, and is unregistered on drop. `_mapping_owner`
-/// keeps the range mapped until then.
+/// A range of host memory that is registered with the driver, and is unregistered on drop.
+/// `_mapping_owner` keeps the range mapped until then.
 struct HostRegistration {
     module: Arc<KernelModule>,
     start_address: usize,
@@ -180,8 +180,8 @@ impl DeviceMemory {
     /// Wraps device memory that was allocated elsewhere, such as a network card's receive buffer.
     ///
     /// # Safety
-    /// `start_address` must be a multiple of 16, and point to `size_bytes` bytes of device memory that outlive
-    /// the returned value. Nothing else may use that memory while a method runs.
+    /// `start_address` must be a multiple of 16, and point to `size_bytes` bytes of device memory
+    /// that outlive the returned value. Nothing else may use that memory while a method runs.
     pub unsafe fn adopt(
         module: &Arc<KernelModule>,
         start_address: u64,

@@ -99,9 +99,9 @@ impl Stream {
     }
 
     /// # Safety
-    /// `source_ptr` must point to `byte_count` bytes of host memory that stay readable until the copy
-    /// completes. `destination_address` must point to `byte_count` bytes of device memory that nothing else uses
-    /// meanwhile.
+    /// `source_ptr` must point to `byte_count` bytes of host memory that stay readable until the
+    /// copy completes. `destination_address` must point to `byte_count` bytes of device memory that
+    /// nothing else uses meanwhile.
     pub(crate) unsafe fn copy_to_device(
         &self,
         destination_address: u64,
@@ -122,9 +122,9 @@ impl Stream {
     }
 
     /// # Safety
-    /// `destination_ptr` must point to `byte_count` bytes of host memory that stay writable until the copy
-    /// completes. `source_address` must point to `byte_count` bytes of device memory. Nothing else may use
-    /// either range meanwhile.
+    /// `destination_ptr` must point to `byte_count` bytes of host memory that stay writable until
+    /// the copy completes. `source_address` must point to `byte_count` bytes of device memory.
+    /// Nothing else may use either range meanwhile.
     pub(crate) unsafe fn copy_to_host(
         &self,
         destination_ptr: *mut u8,
@@ -159,8 +159,8 @@ impl Stream {
         .with_call_name("cuMemcpyDtoDAsync")
     }
 
-    /// Launches the kernel for `operation` on all of `stripes`, without waiting. `module` must belong to
-    /// this stream's context.
+    /// Launches the kernel for `operation` on all of `stripes`, without waiting. `module` must
+    /// belong to this stream's context.
     ///
     /// # Safety
     /// All 14 shards of every stripe must be in device memory, and nothing else may use them until
@@ -199,9 +199,9 @@ impl Stream {
     /// Launches a kernel on a grid of CUDA thread blocks.
     ///
     /// # Safety
-    /// `kernel_function` must belong to this stream's context, and `parameters` must match its signature.
-    /// The driver reads the parameters before the call returns. Pointers among them must point to
-    /// device memory that nothing else uses until the kernel completes.
+    /// `kernel_function` must belong to this stream's context, and `parameters` must match its
+    /// signature. The driver reads the parameters before the call returns. Pointers among them must
+    /// point to device memory that nothing else uses until the kernel completes.
     pub(super) unsafe fn launch_function(
         &self,
         kernel_function: sys::CUfunction,
@@ -231,7 +231,8 @@ impl Stream {
             .with_call_name("cuEventRecord")
     }
 
-    /// Whether everything that was launched before the last `record_completion_event` has completed.
+    /// Whether everything that was launched before the last `record_completion_event` has
+    /// completed.
     pub(crate) fn is_done(&self) -> Result<bool, DeviceError> {
         // SAFETY: the event is alive as long as `self`.
         match unsafe { result::event::query(self.completion_event) } {

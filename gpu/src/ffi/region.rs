@@ -422,8 +422,8 @@ fn query_pointer(address: u64) -> Result<PointerInfo, PointerError> {
         attributes.map(|(name, _)| name),
         attributes.map(|(_, value_pointer)| value_pointer),
     );
-    // SAFETY: each entry of `value_pointers` points to a variable of its attribute's size. The driver
-    // accepts any value for `address`.
+    // SAFETY: each entry of `value_pointers` points to a variable of its attribute's size. The
+    // driver accepts any value for `address`.
     let status = unsafe {
         sys::cuPointerGetAttributes(
             attributes.len() as u32,

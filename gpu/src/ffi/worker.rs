@@ -155,8 +155,8 @@ impl DeviceWorker {
         self.with_lane(|lane| {
             for (step_index, step_data) in destination.chunks_mut(STAGING_BYTES).enumerate() {
                 let step_address = source_address + (step_index * STAGING_BYTES) as u64;
-                // SAFETY: the staging buffer is at least as large as `step_data`, and lives until the
-                // copy completes.
+                // SAFETY: the staging buffer is at least as large as `step_data`, and lives until
+                // the copy completes.
                 unsafe {
                     lane.stream.copy_to_host(
                         lane.staging_buffer.as_mut_ptr(),
@@ -317,8 +317,8 @@ impl DeviceWorker {
 /// stored.
 ///
 /// # Safety
-/// The input at `input_address` must contain those subtrees, and `chaining_value_buffer_address` must be the
-/// start of a [`ChainingValueBuffer`].
+/// The input at `input_address` must contain those subtrees, and `chaining_value_buffer_address`
+/// must be the start of a [`ChainingValueBuffer`].
 unsafe fn launch_subtree_hashing(
     lane: &Lane,
     kernels: &Blake3Kernels,

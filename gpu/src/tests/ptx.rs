@@ -317,9 +317,9 @@ impl ParsedKernel {
 }
 
 /// Implements the PTX instruction `prmt`. Each of the four low nibbles of `selector` produces one
-/// byte of the result. The nibble's low three bits pick one of the eight bytes of `low_word` and `high_word`.
-/// If the nibble's top bit is set, the result byte is filled with the picked byte's sign bit
-/// instead.
+/// byte of the result. The nibble's low three bits pick one of the eight bytes of `low_word` and
+/// `high_word`. If the nibble's top bit is set, the result byte is filled with the picked byte's
+/// sign bit instead.
 fn permute_bytes(low_word: u32, high_word: u32, selector: u32) -> u32 {
     let bytes = (u64::from(high_word) << 32 | u64::from(low_word)).to_le_bytes();
     u32::from_le_bytes(std::array::from_fn(|position| {

@@ -39,8 +39,8 @@ struct TransitData<'a> {
 }
 
 impl VaultTransit {
-    /// Returns `None` if `mount_path` is not a valid URL path, or `namespace` is not a valid HTTP header
-    /// value.
+    /// Returns `None` if `mount_path` is not a valid URL path, or `namespace` is not a valid HTTP
+    /// header value.
     pub fn new(mount_path: &str, namespace: Option<&str>, token_file: &Path) -> Option<Self> {
         let mount_path = mount_path.trim_matches('/');
         format!("/v1/{mount_path}/")

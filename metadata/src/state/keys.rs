@@ -186,8 +186,8 @@ pub(super) fn state_with_text(tag: u8, text: &str) -> Vec<u8> {
     tagged_key(tag, text.as_bytes())
 }
 
-/// Key of an event queued for a notification target. If `event_number` is `None`, returns the key prefix
-/// of all events for that target.
+/// Key of an event queued for a notification target. If `event_number` is `None`, returns the key
+/// prefix of all events for that target.
 pub(super) fn event(target_name: &str, event_number: Option<u64>) -> Vec<u8> {
     let mut key = state(tag::EVENT);
     append_escaped(&mut key, target_name);
@@ -300,8 +300,8 @@ pub(super) fn parse_stripe_index_entry(key: &[u8]) -> Option<(StripeSelector, St
     ))
 }
 
-/// Key prefix of an epoch's `PLACEMENT_SLOT_MOVE` rows. `placement_group_id` narrows the prefix to one placement
-/// group. Passing `shard_index` as well gives a complete key.
+/// Key prefix of an epoch's `PLACEMENT_SLOT_MOVE` rows. `placement_group_id` narrows the prefix to
+/// one placement group. Passing `shard_index` as well gives a complete key.
 pub(super) fn placement_slot_moves(
     epoch: Epoch,
     placement_group_id: Option<PlacementGroupId>,
@@ -573,7 +573,8 @@ pub(super) fn part(upload_id: UploadId, part_number: u32) -> Vec<u8> {
 }
 
 /// Key of an item in the release queue, which holds data that is waiting to be freed. The command
-/// `command_id` added the item at `log_index`. `item_number` distinguishes several items of one command.
+/// `command_id` added the item at `log_index`. `item_number` distinguishes several items of one
+/// command.
 pub(super) fn release_queue_item(
     log_index: u64,
     command_id: CommandId,

@@ -206,8 +206,8 @@ impl ChangeLog {
     }
 }
 
-/// Removes a file. A missing file is not an error, because `trim_up_to` and `create_file` may remove the
-/// same file concurrently.
+/// Removes a file. A missing file is not an error, because `trim_up_to` and `create_file` may
+/// remove the same file concurrently.
 fn remove_if_exists((_, path): &(u64, PathBuf)) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),

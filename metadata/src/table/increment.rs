@@ -64,8 +64,8 @@ fn write_increment_in_runs(
 }
 
 /// Reads an increment one chunk at a time. Verifies each chunk's hash, then passes its changes to
-/// `visit_changes`. A later chunk may still be corrupt, so the caller must discard all changes if this
-/// function fails.
+/// `visit_changes`. A later chunk may still be corrupt, so the caller must discard all changes if
+/// this function fails.
 pub fn read_increment(
     input: &mut dyn Read,
     visit_changes: &mut dyn FnMut(Changes) -> Result<(), TableError>,

@@ -277,8 +277,9 @@ impl Cluster {
             .map(|(_, proxy)| &*proxy.upstream_shaper)
     }
 
-    /// Starts a proxy in front of the replica at `replica_address`, and returns the proxy's address. Use it
-    /// for a replica that joins later, so that `snapshot_gate` can delay the snapshots sent to it.
+    /// Starts a proxy in front of the replica at `replica_address`, and returns the proxy's
+    /// address. Use it for a replica that joins later, so that `snapshot_gate` can delay the
+    /// snapshots sent to it.
     pub async fn start_proxy_for(&self, replica_address: SocketAddr) -> SocketAddr {
         Proxy::start(replica_address, Arc::clone(&self.snapshot_gate))
             .await

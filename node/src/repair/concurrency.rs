@@ -83,8 +83,8 @@ impl ConcurrencyLimit {
     }
 
     /// Returns whether the repair of a stripe with this urgency rank may start while
-    /// `running_stripe_count` others are being repaired. `total_bytes` is the size of all shards being
-    /// rebuilt, including the new stripe's.
+    /// `running_stripe_count` others are being repaired. `total_bytes` is the size of all shards
+    /// being rebuilt, including the new stripe's.
     pub(super) fn can_start(
         &self,
         urgency_rank: usize,

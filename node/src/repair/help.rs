@@ -51,8 +51,8 @@ pub(crate) struct ReconstructionHelper {
 }
 
 impl ReconstructionHelper {
-    /// Reconstructs shard `shard_index` of a stripe into `output_buffer`, which must be large enough for
-    /// the shard.
+    /// Reconstructs shard `shard_index` of a stripe into `output_buffer`, which must be large
+    /// enough for the shard.
     ///
     /// Fails immediately with `Overloaded` if there is no memory for the ten input shards, or if
     /// the rate limit would delay reading them too long.
@@ -180,8 +180,8 @@ pub(super) struct HelperLoadGuard<'a> {
 }
 
 impl HelperLoads {
-    /// Picks the least busy helper, and removes it from `candidate_node_ids`. The returned guard adds
-    /// one shard to that helper's load until dropped.
+    /// Picks the least busy helper, and removes it from `candidate_node_ids`. The returned guard
+    /// adds one shard to that helper's load until dropped.
     ///
     /// Helpers that recently rejected a request are picked last. Among equally busy helpers, one
     /// that was used before is preferred, and then the first in the list.

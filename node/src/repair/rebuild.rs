@@ -567,8 +567,8 @@ fn verify_and_build_record(
     build_record(map, row, shard_to_repair, record_buffer, &shard_checksums)
 }
 
-/// Builds the record to store on a shard's home disk. `record_buffer` holds space for the header, followed
-/// by the payload. The payload must already have been verified against `shard_checksums`.
+/// Builds the record to store on a shard's home disk. `record_buffer` holds space for the header,
+/// followed by the payload. The payload must already have been verified against `shard_checksums`.
 fn build_record(
     map: &ClusterMap,
     row: &StripeRow,

@@ -75,8 +75,8 @@ impl RepairResources {
         Ok(pool)
     }
 
-    /// Like `get_or_create_pool`, but for a reconstruction requested by another node. Keeps the pool
-    /// alive for another `HELPER_IDLE_TIMEOUT`.
+    /// Like `get_or_create_pool`, but for a reconstruction requested by another node. Keeps the
+    /// pool alive for another `HELPER_IDLE_TIMEOUT`.
     pub(super) fn get_pool_as_helper(&self) -> Result<Arc<RepairPool>, OpenError> {
         self.pool_state.lock().last_helped_at = Some(Instant::now());
         self.get_or_create_pool()

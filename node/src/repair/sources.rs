@@ -77,8 +77,8 @@ pub(super) fn matches_digest(
         ) == row.digests[index.get()]
 }
 
-/// Reconstructs the shards in `output_buffers`, which pairs each shard index with its output buffer.
-/// `input_shards` must hold as many shards as the stripe has data shards.
+/// Reconstructs the shards in `output_buffers`, which pairs each shard index with its output
+/// buffer. `input_shards` must hold as many shards as the stripe has data shards.
 pub(super) fn reconstruct_shards(
     codec: &dyn Codec,
     row: &StripeRow,
@@ -156,8 +156,8 @@ impl ShardSources {
         Ok(ordered_candidates)
     }
 
-    /// Fetches the shards in `candidate_indices` in order, until there are enough for a reconstruction.
-    /// Skips unreadable shards.
+    /// Fetches the shards in `candidate_indices` in order, until there are enough for a
+    /// reconstruction. Skips unreadable shards.
     pub(super) async fn fetch_inputs(
         &self,
         row: &StripeRow,
@@ -245,7 +245,8 @@ impl ShardSources {
         Err(last_error)
     }
 
-    /// Fetches a shard's payload from the remote disk `holder_disk_id`, into `payload_buffer` at `payload_offset`.
+    /// Fetches a shard's payload from the remote disk `holder_disk_id`, into `payload_buffer` at
+    /// `payload_offset`.
     pub(super) async fn fetch_remote(
         &self,
         (row, index): (&StripeRow, ShardIndex),
@@ -339,8 +340,8 @@ impl ShardSources {
         }
     }
 
-    /// Asks `node_id` to reconstruct a lost shard into `range` of `buffer`. The caller must verify the
-    /// result.
+    /// Asks `node_id` to reconstruct a lost shard into `range` of `buffer`. The caller must verify
+    /// the result.
     pub(super) async fn reconstruct_on_node(
         &self,
         node_id: NodeId,

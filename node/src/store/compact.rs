@@ -215,9 +215,9 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         Ok(())
     }
 
-    /// Moves `live_record_locations` to the end of the log. Also writes `tombstones`, and a tombstone for
-    /// each moved record's old copy. After an error, `tombstones` holds those that were not
-    /// written.
+    /// Moves `live_record_locations` to the end of the log. Also writes `tombstones`, and a
+    /// tombstone for each moved record's old copy. After an error, `tombstones` holds those that
+    /// were not written.
     fn evacuate_segment(
         &mut self,
         header: &SegmentHeader,

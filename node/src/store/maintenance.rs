@@ -115,7 +115,8 @@ impl<D: Disk> MaintenanceWorker<D> {
             };
             match result {
                 Ok(()) => {}
-                // The task failed before it changed anything, so `wait_for_next_task` will return it again.
+                // The task failed before it changed anything, so `wait_for_next_task` will return
+                // it again.
                 Err(error) if is_out_of_descriptors(&error) => {
                     tracing::warn!(
                         target_id = %self.shared.health.disk_id,

@@ -504,8 +504,8 @@ impl<M> DiskStore<M> {
         Ok(())
     }
 
-    /// Returns a page of at most `limit` copies with keys greater than `after_key`, in stripe order.
-    /// Blocks on disk reads.
+    /// Returns a page of at most `limit` copies with keys greater than `after_key`, in stripe
+    /// order. Blocks on disk reads.
     pub fn list_copies(
         &self,
         after_key: Option<ShardKey>,
@@ -539,8 +539,8 @@ impl<M> DiskStore<M> {
             .store(bytes_per_second, Ordering::Relaxed);
     }
 
-    /// Sets the cluster feature level. At [`CHECKPOINTED_HEADERS_LEVEL`] and above, checkpoints use a
-    /// format that older releases cannot read.
+    /// Sets the cluster feature level. At [`CHECKPOINTED_HEADERS_LEVEL`] and above, checkpoints use
+    /// a format that older releases cannot read.
     pub fn set_feature_level(&self, feature_level: Level) {
         if feature_level >= CHECKPOINTED_HEADERS_LEVEL {
             self.shared_state.include_headers_in_checkpoints();

@@ -115,8 +115,8 @@ impl<T> JobQueue<T> {
         Ok(())
     }
 
-    /// Waits for jobs, then moves up to `foreground_limit` foreground jobs and a few background jobs to
-    /// `batch`. Returns false if the queue is closed and empty.
+    /// Waits for jobs, then moves up to `foreground_limit` foreground jobs and a few background
+    /// jobs to `batch`. Returns false if the queue is closed and empty.
     pub(super) fn take_batch(&self, batch: &mut Vec<T>, foreground_limit: usize) -> bool {
         let mut state = self.state.lock();
         while state.foreground_jobs.is_empty() && state.background_jobs.is_empty() {

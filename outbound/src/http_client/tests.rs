@@ -30,8 +30,8 @@ async fn bind_mock_listener() -> (TcpListener, String) {
     (listener, url)
 }
 
-/// Reads one request without a body, and responds with `status_text`. Returns the request head (request
-/// line and headers) in lower case.
+/// Reads one request without a body, and responds with `status_text`. Returns the request head
+/// (request line and headers) in lower case.
 async fn respond_to_request(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     status_text: &str,

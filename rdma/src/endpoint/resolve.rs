@@ -72,8 +72,8 @@ async fn resolve_with_resolver<F: Future<Output = LookupResult> + Send + 'static
 }
 
 /// Connects to the first of a host's addresses that accepts the connection. For a host name,
-/// `total_timeout` is split among the addresses, so that an unresponsive address cannot use all of it.
-/// For a numeric address, `total_timeout` is not applied.
+/// `total_timeout` is split among the addresses, so that an unresponsive address cannot use all of
+/// it. For a numeric address, `total_timeout` is not applied.
 pub async fn connect_stream(
     host_port: &HostPort,
     total_timeout: Duration,

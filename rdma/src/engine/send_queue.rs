@@ -180,8 +180,8 @@ impl SendQueue {
         Ok(())
     }
 
-    /// Completes all operations up to and including `sequence_number`. These may include READs, because
-    /// the RDMA device has already written their data to the buffers.
+    /// Completes all operations up to and including `sequence_number`. These may include READs,
+    /// because the RDMA device has already written their data to the buffers.
     #[cfg(feature = "verbs")]
     pub(crate) fn complete_through_including_reads(&self, sequence_number: u64) {
         let completed_operations = {

@@ -6,8 +6,8 @@
 //! therefore never touched, and take no physical memory. The allocator itself only tracks page
 //! numbers, and never accesses the memory.
 //!
-//! Invariant: `runs_by_first_page` and `runs_by_size` hold the same runs, which are non-empty, disjoint
-//! and never adjacent.
+//! Invariant: `runs_by_first_page` and `runs_by_size` hold the same runs, which are non-empty,
+//! disjoint and never adjacent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

@@ -72,8 +72,9 @@ impl Buffer {
         }
     }
 
-    /// Creates a buffer for `range` of `whole_buffer`, or returns `None` if the range is out of bounds.
-    /// The caller must ensure that nothing else accesses these bytes while the new buffer exists.
+    /// Creates a buffer for `range` of `whole_buffer`, or returns `None` if the range is out of
+    /// bounds. The caller must ensure that nothing else accesses these bytes while the new buffer
+    /// exists.
     pub(super) fn from_part(whole_buffer: Arc<Buffer>, range: Range<usize>) -> Option<Self> {
         (range.end <= whole_buffer.size_bytes).then(|| Self {
             backing: Backing::Part {

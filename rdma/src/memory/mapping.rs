@@ -209,8 +209,8 @@ impl SealedMapping {
         let mask_bit_count = node_mask.len() * 64 + 1;
         debug_assert!(byte_range.end <= self.bytes);
         let start_address = self.base_address.as_ptr().wrapping_add(byte_range.start);
-        // SAFETY: the range is inside this mapping, `mask_bit_count` describes `node_mask`, and setting
-        // a NUMA policy does not change the memory's contents.
+        // SAFETY: the range is inside this mapping, `mask_bit_count` describes `node_mask`, and
+        // setting a NUMA policy does not change the memory's contents.
         let result = unsafe {
             libc::syscall(
                 libc::SYS_mbind,

@@ -55,8 +55,8 @@ impl ShmLink {
         Ok(last_sequence_number)
     }
 
-    /// Asks the peer to wake this end when operation `sequence_number` completes. `u64::MAX` means all
-    /// posted operations.
+    /// Asks the peer to wake this end when operation `sequence_number` completes. `u64::MAX` means
+    /// all posted operations.
     pub(crate) fn request_completion(&self, sequence_number: u64) {
         let sequence_number = if sequence_number == u64::MAX {
             self.queue_pair.send_queue.lock().last_sequence_number

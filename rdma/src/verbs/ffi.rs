@@ -160,8 +160,8 @@ unsafe impl Send for MemoryRegion {}
 unsafe impl Sync for MemoryRegion {}
 
 impl MemoryRegion {
-    /// Registers `bytes` bytes at `start_ptr`. Work requests, both local and remote, address the first
-    /// byte as `iova` (the I/O virtual address).
+    /// Registers `bytes` bytes at `start_ptr`. Work requests, both local and remote, address the
+    /// first byte as `iova` (the I/O virtual address).
     ///
     /// # Safety
     /// The memory must stay mapped until the region is dropped, and its owners must expect the

@@ -168,8 +168,8 @@ impl VerbsLink {
                     bytes: bytes as u32,
                     key: match adopted_memory {
                         None => self.device.region.local_key(),
-                        // `register_adopted_memory` must have been called before posting. If it was not,
-                        // the key is 0 and the device rejects the request.
+                        // `register_adopted_memory` must have been called before posting. If it was
+                        // not, the key is 0 and the device rejects the request.
                         Some(adopted_memory) => self
                             .device
                             .adopted_memory_local_key(adopted_memory)

@@ -21,8 +21,8 @@ pub(super) fn active_retention(attributes: &Attributes) -> Option<Retention> {
     retention.filter(|retention| retention.until_ms > now_ms() + RETENTION_MARGIN_MS)
 }
 
-/// Updates the replica's tags, legal hold and retention to match `desired_attributes`. `replica_head` holds
-/// the replica's current metadata.
+/// Updates the replica's tags, legal hold and retention to match `desired_attributes`.
+/// `replica_head` holds the replica's current metadata.
 pub(super) async fn update_replica_attributes(
     destination_bucket: &DestinationBucket,
     (key, version_id): (&str, &str),

@@ -18,8 +18,8 @@ pub(super) const READ_ACTIONS: &[&str] = &["kms:Decrypt"];
 /// these operations unwrap the data key that was generated when the upload was created.
 pub(super) const MULTIPART_ACTIONS: &[&str] = &["kms:GenerateDataKey", "kms:Decrypt"];
 
-/// Authorizes `kms_actions` on the object's encryption key, using the cached cluster configuration. If
-/// access is denied, refreshes the configuration and tries again.
+/// Authorizes `kms_actions` on the object's encryption key, using the cached cluster configuration.
+/// If access is denied, refreshes the configuration and tries again.
 pub(super) async fn authorize_key_actions(
     backend: &dyn Backend,
     access_request: &AccessRequest,
@@ -38,8 +38,8 @@ pub(super) async fn authorize_key_actions(
     }
 }
 
-/// Whether the cached configuration allows `kms_actions` on the object's encryption key. This check is
-/// not recorded in the audit log.
+/// Whether the cached configuration allows `kms_actions` on the object's encryption key. This check
+/// is not recorded in the audit log.
 pub(super) fn is_key_use_allowed(
     backend: &dyn Backend,
     access_request: &AccessRequest,
@@ -80,7 +80,8 @@ pub(super) struct KeyAuthorization {
 }
 
 impl KeyAuthorization {
-    /// Authorizes `kms_actions` on the key, and returns an authorization that can be rechecked later.
+    /// Authorizes `kms_actions` on the key, and returns an authorization that can be rechecked
+    /// later.
     pub(super) async fn authorize(
         backend: &dyn Backend,
         access_request: &AccessRequest,

@@ -91,8 +91,8 @@ pub struct ReplicationConfig {
 }
 
 impl ReplicationConfig {
-    /// Creates a configuration that replaces `previous_config`. Existing versions are scanned again only
-    /// if the filters or the destination have changed.
+    /// Creates a configuration that replaces `previous_config`. Existing versions are scanned again
+    /// only if the filters or the destination have changed.
     pub fn new(
         destination: ReplicationDestination,
         rules: Vec<Rule>,

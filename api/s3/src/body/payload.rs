@@ -89,8 +89,8 @@ impl RawBody {
     }
 
     /// Opens the body as an [`ObjectSource`]. The source computes the client's checksum, and one
-    /// for each algorithm in `stored_checksum_kinds`. Returns `None` if the body was already taken, or if
-    /// its chunks are signed but `seed_signature` is missing.
+    /// for each algorithm in `stored_checksum_kinds`. Returns `None` if the body was already taken,
+    /// or if its chunks are signed but `seed_signature` is missing.
     pub fn open(
         &self,
         expected_digests: ExpectedDigests,
@@ -235,8 +235,8 @@ where
         }
     }
 
-    /// Waits for input, and returns the number of object data bytes at the front of `unread_frame_data`.
-    /// Returns 0 only at the end of the body.
+    /// Waits for input, and returns the number of object data bytes at the front of
+    /// `unread_frame_data`. Returns 0 only at the end of the body.
     async fn wait_for_available_bytes(&mut self) -> Result<usize, SourceError> {
         loop {
             let available_bytes = match &mut self.decoder {

@@ -103,8 +103,8 @@ fn is_ignorable_empty_parameter(name: &str, value: &str) -> bool {
     value.is_empty() && !super::normalize::is_significant_when_empty(&name.to_ascii_lowercase())
 }
 
-/// Copies the parameters whose lower-case name matches `should_copy`, unless the request already has
-/// that header.
+/// Copies the parameters whose lower-case name matches `should_copy`, unless the request already
+/// has that header.
 fn copy_missing_headers(
     headers: &mut HeaderMap,
     query: &Query,

@@ -180,8 +180,8 @@ fn interleave_versions(xml: Bytes, is_marker_by_entry: &[bool]) -> Bytes {
     output.into()
 }
 
-/// Returns the byte ranges of all elements called `element_name`. Such elements must not be nested in each
-/// other.
+/// Returns the byte ranges of all elements called `element_name`. Such elements must not be nested
+/// in each other.
 fn element_ranges(text: &str, element_name: &str) -> Vec<Range<usize>> {
     let (start_tag, end_tag) = (format!("<{element_name}>"), format!("</{element_name}>"));
     let end_offsets = text

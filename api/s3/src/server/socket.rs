@@ -60,7 +60,8 @@ pub struct Socket {
 }
 
 impl Socket {
-    /// Wraps `stream`. `connection_shortage` signals that other connections are waiting to be served.
+    /// Wraps `stream`. `connection_shortage` signals that other connections are waiting to be
+    /// served.
     pub fn new(stream: Stream, connection_shortage: ShortageSignal) -> Self {
         Self {
             stream,

@@ -273,8 +273,8 @@ pub mod tests {
         tokio::join!(server_handshake, client_handshake)
     }
 
-    /// Accepts one connection, and runs `run_client` on its other end. Returns the server's result and
-    /// the client's.
+    /// Accepts one connection, and runs `run_client` on its other end. Returns the server's result
+    /// and the client's.
     async fn serve_one_client<T>(
         tls: &ReloadingTlsAcceptor,
         run_client: impl AsyncFnOnce(TcpStream) -> T,

@@ -154,8 +154,8 @@ impl Operations {
     }
 }
 
-/// Maps a write error to an S3 error. A file that is too large for `allowed_size_range` arrives here as
-/// `SourceError::TooLong`, and one that is too small as `SourceError::Truncated`.
+/// Maps a write error to an S3 error. A file that is too large for `allowed_size_range` arrives
+/// here as `SourceError::TooLong`, and one that is too small as `SourceError::Truncated`.
 fn map_upload_error(
     error: WriteError,
     file_source: &dyn ObjectSource,

@@ -260,7 +260,8 @@ impl World {
         0
     }
 
-    /// Returns up to `max_events` ready events, or `None` if `epoll_file_id` is not an epoll instance.
+    /// Returns up to `max_events` ready events, or `None` if `epoll_file_id` is not an epoll
+    /// instance.
     pub fn collect_epoll_events(
         &mut self,
         epoll_file_id: usize,

@@ -104,8 +104,8 @@ impl Stream {
         self.receive_queue_bytes + self.incoming_bytes
     }
 
-    /// Returns the stream's readiness as an `epoll` event mask. `bytes_unread_by_peer` is the number of
-    /// bytes that this end has sent and the peer has not read yet.
+    /// Returns the stream's readiness as an `epoll` event mask. `bytes_unread_by_peer` is the
+    /// number of bytes that this end has sent and the peer has not read yet.
     pub fn ready_event_mask(&self, bytes_unread_by_peer: usize) -> i32 {
         if self.is_connecting {
             return 0;

@@ -476,8 +476,8 @@ unsafe extern "C" fn pthread_create(
         turn_futex,
         has_started: AtomicBool::new(false),
     }));
-    // SAFETY: the caller's `out_pthread` and `attributes` are passed on unchanged, and `thread_main`
-    // gets the `SpawnInfo` that it expects.
+    // SAFETY: the caller's `out_pthread` and `attributes` are passed on unchanged, and
+    // `thread_main` gets the `SpawnInfo` that it expects.
     let error_code = unsafe {
         real_pthread_create(
             out_pthread,

@@ -77,8 +77,8 @@ async fn fetch_nodes_and_disks(session: &Session) -> Result<(Vec<Value>, Vec<Val
     Ok((nodes, disks))
 }
 
-/// Prints `json_rows` as a table, and sets them as the `--json` result. Each entry of `titles_and_fields` is
-/// a column's title and the JSON field that it shows.
+/// Prints `json_rows` as a table, and sets them as the `--json` result. Each entry of
+/// `titles_and_fields` is a column's title and the JSON field that it shows.
 fn print_and_set_result(
     session: &Session,
     json_rows: Vec<Value>,

@@ -202,7 +202,8 @@ fn print_groups(session: &Session, status: &MetadataStatus, locations: Option<&G
         .for_each(|move_status_text| outln!(session, "{move_status_text}"));
 }
 
-/// Waits until no move is in progress. Fails if the group did not end up on `destination_replica_id`.
+/// Waits until no move is in progress. Fails if the group did not end up on
+/// `destination_replica_id`.
 async fn wait_for_move(
     session: &Session,
     metadata: &Metadata,

@@ -243,8 +243,8 @@ fn find_bucket<'a>(config: &'a Config, name: &BucketName) -> Result<&'a Bucket> 
 const USAGE_NOT_COUNTED_MESSAGE: &str = "bucket usage is still being counted, which happens once after an upgrade; try again in a few \
      minutes";
 
-/// Returns the usage of all buckets, or only of `bucket_name`. Waits up to `USAGE_COUNT_TIMEOUT` for the
-/// initial usage count to finish.
+/// Returns the usage of all buckets, or only of `bucket_name`. Waits up to `USAGE_COUNT_TIMEOUT`
+/// for the initial usage count to finish.
 async fn wait_for_usage_reports(
     metadata: &Metadata,
     config: &Arc<Config>,

@@ -77,8 +77,8 @@ pub async fn run(session: &Session, should_wait: bool) -> Result<()> {
     }
 }
 
-/// Waits until every node that is up has completed the scrub request numbered `scrub_request_number`. Returns
-/// the scrub counters, summed over all nodes.
+/// Waits until every node that is up has completed the scrub request numbered
+/// `scrub_request_number`. Returns the scrub counters, summed over all nodes.
 async fn wait_for_scrub(
     session: &Session,
     metadata: &Metadata,

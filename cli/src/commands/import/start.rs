@@ -250,8 +250,8 @@ fn resolve_source(
     Ok((remote, bucket_name.to_owned()))
 }
 
-/// Checks that the source bucket can be listed, and that it is not `destination_bucket` itself. Returns
-/// whether the source is versioned.
+/// Checks that the source bucket can be listed, and that it is not `destination_bucket` itself.
+/// Returns whether the source is versioned.
 async fn probe_source(
     source_bucket: S3Bucket<'_>,
     destination_bucket: Option<&Bucket>,

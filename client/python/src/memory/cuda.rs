@@ -119,13 +119,13 @@ impl CudaArray {
         };
         let (tensor, is_writable) = if let Some(tensor_ptr) = pointer_if_capsule_named(CAPSULE_NAME)
         {
-            // SAFETY: a capsule named `dltensor` holds a structure that starts with a `DlTensor`, and
-            // that lives as long as the capsule.
+            // SAFETY: a capsule named `dltensor` holds a structure that starts with a `DlTensor`,
+            // and that lives as long as the capsule.
             (unsafe { &*tensor_ptr.cast::<DlTensor>() }, true)
         } else if let Some(versioned_tensor_ptr) = pointer_if_capsule_named(VERSIONED_CAPSULE_NAME)
         {
-            // SAFETY: a capsule named `dltensor_versioned` holds a `DlVersionedTensor` that lives as
-            // long as the capsule.
+            // SAFETY: a capsule named `dltensor_versioned` holds a `DlVersionedTensor` that lives
+            // as long as the capsule.
             let versioned_tensor = unsafe { &*versioned_tensor_ptr.cast::<DlVersionedTensor>() };
             if versioned_tensor.major_version != 1 {
                 return Err(PyBufferError::new_err(format!(

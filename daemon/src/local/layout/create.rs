@@ -13,8 +13,8 @@ use rand::RngExt;
 use std::fs;
 use std::path::Path;
 
-/// Creates a new cluster's files in `cluster_dir`. The plan is written last, so that after a crash the
-/// next start finds no plan and starts over.
+/// Creates a new cluster's files in `cluster_dir`. The plan is written last, so that after a crash
+/// the next start finds no plan and starts over.
 pub(super) fn create_cluster(
     cluster_dir: &Path,
     options: &LocalClusterOptions,

@@ -118,7 +118,8 @@ pub struct ClusterLayout {
 }
 
 impl ClusterLayout {
-    /// Opens or creates the cluster in `cluster_dir`, and writes the configuration of every process.
+    /// Opens or creates the cluster in `cluster_dir`, and writes the configuration of every
+    /// process.
     pub fn open_or_create(cluster_dir: &Path, options: LocalClusterOptions) -> Result<Self> {
         if options.s3_address.port() == 0
             || options
@@ -531,7 +532,8 @@ pub(crate) fn disk_dir(cluster_dir: &Path, node_id: u32) -> PathBuf {
     node_dir(cluster_dir, node_id).join("target")
 }
 
-/// Returns the Unix sockets on which the gateways of the cluster in `cluster_dir` serve their metrics.
+/// Returns the Unix sockets on which the gateways of the cluster in `cluster_dir` serve their
+/// metrics.
 pub fn metrics_sockets(cluster_dir: &Path) -> Result<Vec<PathBuf>> {
     let plan = config::read_toml_file(&cluster_dir.join("cluster.toml"))?;
     let socket_directory = socket_dir(&cluster_dir.canonicalize().with_path(cluster_dir)?, &plan);

@@ -99,7 +99,8 @@ impl IsaL {
             bytes: vec![0; TABLE_BYTES_PER_COEFFICIENT * coefficients.len()],
             rows: rows.len(),
         };
-        // SAFETY: `tables` has `TABLE_BYTES_PER_COEFFICIENT` bytes for each byte of `coefficients`, as ISA-L requires.
+        // SAFETY: `tables` has `TABLE_BYTES_PER_COEFFICIENT` bytes for each byte of `coefficients`,
+        // as ISA-L requires.
         unsafe {
             (self.init_tables)(
                 DATA_SHARDS as c_int,

@@ -195,8 +195,8 @@ unsafe fn generate_traffic<V: KeepAlive, const OUTPUT_COUNT: usize, const STREAM
     outputs: &[*mut u8; PARITY_SHARDS],
     shard_bytes: usize,
 ) {
-    // SAFETY: guaranteed by the caller. `shard_bytes` is a multiple of the vector size, so no access goes
-    // past it.
+    // SAFETY: guaranteed by the caller. `shard_bytes` is a multiple of the vector size, so no
+    // access goes past it.
     unsafe {
         let mut offset = 0;
         while offset < shard_bytes {

@@ -323,7 +323,8 @@ const fn round_4_word_index(step_index: usize) -> usize {
     (7 * step_index) % 16
 }
 
-/// Compresses `block_count` blocks of each input into the corresponding MD5 state in `stream_states`.
+/// Compresses `block_count` blocks of each input into the corresponding MD5 state in
+/// `stream_states`.
 ///
 /// # Safety
 /// The CPU must support the instruction set, and `64 * block_count` bytes at each of the first

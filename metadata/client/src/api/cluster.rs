@@ -160,9 +160,9 @@ pub enum ClusterCommand {
         epoch: Epoch,
         slots: Vec<(PlacementGroupId, ShardIndex)>,
     },
-    /// Sets the [`StateMark`], if the current mark's id is `expected_mark_id`. Nodes use the mark to
-    /// detect that the metadata was replaced. The reply is [`ClusterSuccess::StateMark`], with the
-    /// mark that is in effect afterwards.
+    /// Sets the [`StateMark`], if the current mark's id is `expected_mark_id`. Nodes use the mark
+    /// to detect that the metadata was replaced. The reply is [`ClusterSuccess::StateMark`], with
+    /// the mark that is in effect afterwards.
     ///
     /// After a restore from an older backup, the mark must be replaced before nodes connect.
     SetStateMark {
@@ -183,7 +183,8 @@ pub enum ClusterCommand {
     },
     /// Records that a backup is completely stored.
     FinishBackup { backup: BackupInfo },
-    /// Requests that every node verify all its shards now. The reply is [`ClusterSuccess::ScrubRequestNumber`].
+    /// Requests that every node verify all its shards now. The reply is
+    /// [`ClusterSuccess::ScrubRequestNumber`].
     Scrub,
     /// Makes nodes eligible to receive placement group slots. A node needs this if it registered
     /// after the placement groups were created. For a draining node, this cancels the drain.

@@ -47,9 +47,9 @@ pub struct GcProgress {
 /// Progress of a node's scrub, over all its disks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ScrubProgress {
-    /// Number of the latest completed scrub request ([`super::cluster::ClusterSuccess::ScrubRequestNumber`]). A
-    /// request is complete once every disk in service has been read in full after the request was
-    /// made.
+    /// Number of the latest completed scrub request
+    /// ([`super::cluster::ClusterSuccess::ScrubRequestNumber`]). A request is complete once every
+    /// disk in service has been read in full after the request was made.
     pub completed_request: u64,
     /// Number of disks being scrubbed.
     pub disks_in_progress: u32,

@@ -164,8 +164,8 @@ impl Metadata {
         Self::connect_with_scope(options, ConfigScope::Full)
     }
 
-    /// Like [`Metadata::connect`], but loads and refreshes only the part of the config that `config_scope`
-    /// selects.
+    /// Like [`Metadata::connect`], but loads and refreshes only the part of the config that
+    /// `config_scope` selects.
     pub fn connect_with_scope(
         options: MetadataClientOptions,
         config_scope: ConfigScope,

@@ -427,8 +427,8 @@ mod tests {
 
     const CLUSTER: ClusterId = ClusterId([3; 16]);
 
-    /// Starts a mock replica that responds to every request with a frame of kind `response_kind` and the
-    /// body "no". If `response_kind` is `None`, it disconnects instead.
+    /// Starts a mock replica that responds to every request with a frame of kind `response_kind`
+    /// and the body "no". If `response_kind` is `None`, it disconnects instead.
     async fn spawn_mock_replica(replica_id: u64, response_kind: Option<FrameKind>) -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();

@@ -180,8 +180,8 @@ impl GroupLiveness {
         self.raft.runtime_config().tick(true);
     }
 
-    /// If this follower has heard from its leader within `leader_lease_duration`, returns a response that
-    /// denies a candidate's vote request. Otherwise returns `None`.
+    /// If this follower has heard from its leader within `leader_lease_duration`, returns a
+    /// response that denies a candidate's vote request. Otherwise returns `None`.
     pub(crate) fn deny_vote_during_leader_lease(&self) -> Option<VoteResponse<u64>> {
         self.time_since_leader_heartbeat()
             .filter(|leader_silence| *leader_silence <= self.leader_lease_duration)?;

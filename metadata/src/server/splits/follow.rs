@@ -328,8 +328,8 @@ impl SplitWorker {
         Ok(())
     }
 
-    /// Deletes the files of the copy for `child_id`, which must already be closed. Does nothing if the
-    /// child group is running or starting on this replica.
+    /// Deletes the files of the copy for `child_id`, which must already be closed. Does nothing if
+    /// the child group is running or starting on this replica.
     async fn remove_copy_files(&self, child_id: MetaGroupId) -> Result<(), SplitError> {
         let Some(_guard) = self.core.groups.lock_for_start(child_id.0).await else {
             return Ok(());

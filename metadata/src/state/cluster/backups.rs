@@ -108,8 +108,8 @@ pub(super) fn start_backup(
     )))
 }
 
-/// Like `start_backup`, for a full backup. A full backup stays valid even if later backups finish first.
-/// Abandons any earlier unfinished full backup.
+/// Like `start_backup`, for a full backup. A full backup stays valid even if later backups finish
+/// first. Abandons any earlier unfinished full backup.
 pub(super) fn start_full_backup(
     txn: &mut ClusterTxn<'_>,
     last_known_number: u64,
@@ -158,8 +158,8 @@ pub(super) fn finish_standalone_backup(
     Ok(Ok(ClusterSuccess::Done))
 }
 
-/// Like `finish_standalone_backup`, for feature level 3 and later, where the backup may be incremental.
-/// `finished_backup.lost_disks` is `Some` only for a full backup.
+/// Like `finish_standalone_backup`, for feature level 3 and later, where the backup may be
+/// incremental. `finished_backup.lost_disks` is `Some` only for a full backup.
 pub(super) fn finish_backup_in_series(
     txn: &mut ClusterTxn<'_>,
     finished_backup: &FinishedBackup,

@@ -89,8 +89,8 @@ pub fn resume_fence_forwarding(
     Ok(None)
 }
 
-/// Records that `group_id` has committed all fences up to `fence_number`, and discards the fences that
-/// all groups have committed.
+/// Records that `group_id` has committed all fences up to `fence_number`, and discards the fences
+/// that all groups have committed.
 pub(super) fn mark_fences_committed(
     txn: &mut ClusterTxn<'_>,
     group_id: MetaGroupId,

@@ -24,8 +24,8 @@ use tenfour_metadata_client::api::index::{
 };
 use tenfour_types::{DiskId, Epoch, StripeId, StripeRow};
 
-/// Clears the overrides of shards that are now on their home disk. `repair_epoch` is the cluster map epoch
-/// that repair used.
+/// Clears the overrides of shards that are now on their home disk. `repair_epoch` is the cluster
+/// map epoch that repair used.
 pub(super) fn clear_overrides(
     txn: &mut ObjectGroupTxn<'_>,
     repair_epoch: Epoch,

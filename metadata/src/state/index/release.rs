@@ -24,8 +24,8 @@ const ROWS_FREED_PER_WATERMARK: usize = 256;
 /// Maximum number of rows freed each time a command queues an item for release.
 const ROWS_FREED_PER_QUEUED_ITEM: usize = 4;
 
-/// Queues an item for release, and frees a few rows of items that are already releasable. `item_number`
-/// distinguishes several items that one command queues.
+/// Queues an item for release, and frees a few rows of items that are already releasable.
+/// `item_number` distinguishes several items that one command queues.
 pub(super) fn queue_release(
     txn: &mut ObjectGroupTxn<'_>,
     command_id: CommandId,

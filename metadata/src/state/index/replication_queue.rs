@@ -243,7 +243,8 @@ pub(super) fn remove_backlog(table: &mut dyn TableMut, bucket_id: BucketId) {
     table.remove(Space::State, &RowKind::Backlog.bucket_prefix(bucket_id));
 }
 
-/// Returns up to `limit` (key, value) pairs whose keys start with `prefix` and sort after `start_after`.
+/// Returns up to `limit` (key, value) pairs whose keys start with `prefix` and sort after
+/// `start_after`.
 fn rows_after<T: DeserializeOwned>(
     table: &dyn Table,
     prefix: &[u8],

@@ -165,8 +165,8 @@ pub fn convert_to_child_tables(
     super::events::clear_pending_events(table)
 }
 
-/// Returns the log index at which `child_id` was split from this group, or `None` if there was no such
-/// split.
+/// Returns the log index at which `child_id` was split from this group, or `None` if there was no
+/// such split.
 pub fn split_log_index(
     table: &dyn Table,
     child_id: MetaGroupId,

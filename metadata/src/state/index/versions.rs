@@ -527,7 +527,8 @@ fn check_delete_conditions(
         found_version.is_none_or(|found_version| found_version.row.attributes.tags == *tags)
     };
     // As in S3, lifecycle rules do not delete a version until it has been replicated. A lifecycle
-    // deletion is recognized by `is_noncurrent` or `has_no_other_version`, which no other caller sets.
+    // deletion is recognized by `is_noncurrent` or `has_no_other_version`, which no other caller
+    // sets.
     let awaits_replication = (conditions.is_noncurrent || conditions.is_only_version)
         && found_version.is_some_and(|found_version| {
             replication_hooks::is_awaiting_replication(&found_version.row.manifest)

@@ -88,8 +88,8 @@ impl SingleKeyFixture {
         })
     }
 
-    /// Deletes `version_ref`, or adds a delete marker if it is `None`. Returns the id of the deleted
-    /// version or the new marker.
+    /// Deletes `version_ref`, or adds a delete marker if it is `None`. Returns the id of the
+    /// deleted version or the new marker.
     fn delete_version(&mut self, version_ref: Option<VersionRef>) -> Option<VersionId> {
         let marker_params = NewVersion {
             versioning: Versioning::Enabled,

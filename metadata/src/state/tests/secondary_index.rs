@@ -16,8 +16,8 @@ fn shard_index(index: usize) -> ShardIndex {
     ShardIndex::new(index).unwrap()
 }
 
-/// Stores a one-stripe object, in the placement group that `command_sequence` selects. Every fifth object
-/// has an override.
+/// Stores a one-stripe object, in the placement group that `command_sequence` selects. Every fifth
+/// object has an override.
 fn put_one_stripe_object(replica: &mut Replica, command_sequence: u64) {
     let key_name = format!("k{command_sequence}");
     let mut command = put_command(
@@ -59,8 +59,8 @@ fn stripe_rows(replica: &Replica) -> Vec<StripeRow> {
     }
 }
 
-/// Returns the stripe ids from all pages of a `StripesMatching` query, or `None` until the secondary
-/// index has been backfilled.
+/// Returns the stripe ids from all pages of a `StripesMatching` query, or `None` until the
+/// secondary index has been backfilled.
 fn matching_stripe_ids(
     table: &dyn Table,
     selectors: &[StripeSelector],

@@ -112,7 +112,8 @@ impl GroupArchive {
                 %error,
                 "failed to write to the Raft log archive; archiving will resume in a minute"
             );
-            // The failed write leaves a gap, so `has_entries_from` must return false until archiving resumes.
+            // The failed write leaves a gap, so `has_entries_from` must return false until
+            // archiving resumes.
             state
                 .contiguous_start_index
                 .store(u64::MAX, Ordering::Release);

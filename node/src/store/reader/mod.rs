@@ -57,8 +57,8 @@ const PENDING_VERIFICATIONS_MAX: usize = 4096;
 /// Number of failed reads after which a shard copy counts as unreadable.
 const READ_ATTEMPTS_MAX: usize = 3;
 
-/// Returns the buffer size needed for a fetch of length `fetch_bytes`. The buffer holds the record's
-/// header block, followed by the requested range widened to multiples of `BLOCK_BYTES`.
+/// Returns the buffer size needed for a fetch of length `fetch_bytes`. The buffer holds the
+/// record's header block, followed by the requested range widened to multiples of `BLOCK_BYTES`.
 pub const fn fetch_buffer_bytes(fetch_bytes: usize) -> usize {
     fetch_bytes.next_multiple_of(BLOCK_BYTES) + 2 * BLOCK_BYTES
 }

@@ -57,7 +57,8 @@ impl<F> SpaceState<F> {
         self.count_free_given_recyclable(space, &self.recyclable_segments())
     }
 
-    /// Like `count_free_segments`, but takes the list of recyclable segments instead of computing it.
+    /// Like `count_free_segments`, but takes the list of recyclable segments instead of computing
+    /// it.
     pub(in crate::store) fn count_free_given_recyclable(
         &self,
         space: &SpaceAccounting<F>,

@@ -320,8 +320,8 @@ impl<F> SpaceState<F> {
             .next_power_of_two()
     }
 
-    /// Returns whether appending `appended_bytes` more gives the maintenance thread work, either zeroing
-    /// space or preparing the next segment.
+    /// Returns whether appending `appended_bytes` more gives the maintenance thread work, either
+    /// zeroing space or preparing the next segment.
     pub(super) fn needs_maintenance(&self, appended_bytes: u32) -> bool {
         if self.has_unzeroed_space && !self.has_large_records {
             return true;

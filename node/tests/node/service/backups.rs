@@ -13,8 +13,8 @@ use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS};
 use tenfour_types::record::{payload_offset_bytes, shard_digest};
 use tenfour_types::{LeaseId, MetaGroupId, Shape, ShardIndex, StripeId};
 
-/// Erasure-codes `stripe_data` as one stripe, and stores the shards on the node's only disk. Skips the
-/// first `lost_shard_count` shards to simulate their loss.
+/// Erasure-codes `stripe_data` as one stripe, and stores the shards on the node's only disk. Skips
+/// the first `lost_shard_count` shards to simulate their loss.
 async fn store_stripe(
     client: &mut TestClient,
     stripe_id: StripeId,

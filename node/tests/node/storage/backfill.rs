@@ -160,8 +160,8 @@ fn disk_accepts_writes_and_never_reports_not_found_during_index_rebuild() {
     );
 }
 
-/// Waits until the index rebuild has scanned at least `min_scanned_count` segments. Returns the total
-/// number of segments that it must scan.
+/// Waits until the index rebuild has scanned at least `min_scanned_count` segments. Returns the
+/// total number of segments that it must scan.
 fn wait_for_scanned_segments(disk_store: &TestStore, min_scanned_count: u64) -> u64 {
     loop {
         let progress = disk_store

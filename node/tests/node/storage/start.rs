@@ -466,7 +466,8 @@ fn disk_too_full_for_generation_journal_is_still_served() {
     );
 }
 
-/// Writes `segment_count` segment files with one shard each, as if the store had filled them in sequence.
+/// Writes `segment_count` segment files with one shard each, as if the store had filled them in
+/// sequence.
 fn write_segment_files(dir: &Path, segment_count: u32) {
     let superblock = read_superblock_from_dir(dir).unwrap().unwrap();
     for segment_number in 0..segment_count {

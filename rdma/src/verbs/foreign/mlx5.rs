@@ -66,8 +66,8 @@ impl Mlx5QueuePairEx {
         target_number: u32,
         access_key: u64,
     ) {
-        // SAFETY: guaranteed by the caller. `query_handles` has checked that `set_dc_address_fn` is not
-        // null.
+        // SAFETY: guaranteed by the caller. `query_handles` has checked that `set_dc_address_fn` is
+        // not null.
         unsafe {
             if let Some(set_address) = (*this.as_ptr()).set_dc_address_fn {
                 set_address(this.as_ptr(), address_handle, target_number, access_key);

@@ -210,8 +210,8 @@ impl VerbsLink {
         }
         let range_start = base_pointer.as_ptr().wrapping_add(offset_in_memory);
         // SAFETY: the range lies in the pool's mapping, which `self.device` keeps alive, or in
-        // externally owned memory, which `grant_resources` keeps alive. The region and its window are dropped
-        // before that memory.
+        // externally owned memory, which `grant_resources` keeps alive. The region and its window
+        // are dropped before that memory.
         unsafe {
             MemoryRegion::register(
                 &device.protection_domain,

@@ -51,8 +51,8 @@ enum SignatureType {
 impl HttpConditionSource {
     /// Copies the parts of a request that condition keys are derived from.
     ///
-    /// `is_rdma_control_request` is true for an HTTP request that controls an RDMA transfer. The headers of
-    /// such a request do not describe the transferred object.
+    /// `is_rdma_control_request` is true for an HTTP request that controls an RDMA transfer. The
+    /// headers of such a request do not describe the transferred object.
     pub fn new(
         parts: &Parts,
         signature: &SignatureKind,

@@ -59,8 +59,8 @@ const KEYS_PER_BATCH: usize = 256;
 const RESPONSE_TIMEOUT: Duration = Duration::from_mins(15);
 /// Memory budget for all bundles in progress, excluding object data in the gateway's buffer pool.
 const GATEWAY_BUDGET_BYTES: u64 = 1 << 30;
-/// The share of `GATEWAY_BUDGET_BYTES` that one account may hold, so that its stalled bundles do not
-/// block other accounts.
+/// The share of `GATEWAY_BUDGET_BYTES` that one account may hold, so that its stalled bundles do
+/// not block other accounts.
 const ACCOUNT_BUDGET_BYTES: u64 = GATEWAY_BUDGET_BYTES / 2;
 /// Memory charged per bundle for its output buffers and open objects. Each key costs an additional
 /// `KEY_OVERHEAD_BYTES + COPIES_PER_KEY * key.len()` bytes.

@@ -31,8 +31,8 @@ const ATTEMPTS_MAX: usize = 10;
 /// Options of `tenfour import iam`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct IamArguments {
-    /// The ZIP archive from `mc admin cluster iam export`, a directory that it was unpacked into, or
-    /// `-` for standard input.
+    /// The ZIP archive from `mc admin cluster iam export`, a directory that it was unpacked into,
+    /// or `-` for standard input.
     #[arg(value_name = "FILE")]
     file: PathBuf,
     /// Show what would be imported, and change nothing.

@@ -334,8 +334,8 @@ impl<'a> ImportPlanner<'a> {
         Ok(rights)
     }
 
-    /// Adds an IAM user and its access key for the MinIO user `minio_name`. Returns the user's document
-    /// as it will be after the import.
+    /// Adds an IAM user and its access key for the MinIO user `minio_name`. Returns the user's
+    /// document as it will be after the import.
     fn add_user(&mut self, minio_name: &'a str, notes: &mut Vec<String>) -> Result<User> {
         let minio_user = &self.export.users[minio_name];
         let iam_name = self.reserve_iam_name::<User>(minio_name, notes);
@@ -499,8 +499,8 @@ impl<'a> ImportPlanner<'a> {
         Ok(user)
     }
 
-    /// If the policy `policy_name` refers to the requester's user name, adds a copy of the policy that
-    /// reads the user name from the [`USER_NAME_TAG`] tag.
+    /// If the policy `policy_name` refers to the requester's user name, adds a copy of the policy
+    /// that reads the user name from the [`USER_NAME_TAG`] tag.
     ///
     /// Call this before the entry being planned makes any changes. The copy is planned as a
     /// separate entry, which would take over any changes already in `self.current_step`.
@@ -676,7 +676,8 @@ impl<'a> ImportPlanner<'a> {
         }
     }
 
-    /// Reserves and returns an IAM name for a MinIO name. Generates a different name if `minio_name`:
+    /// Reserves and returns an IAM name for a MinIO name. Generates a different name if
+    /// `minio_name`:
     /// - is invalid in IAM;
     /// - has a suffix that generated policies use (`+boundary` or `+minio-user`); or
     /// - is already reserved, which can happen because IAM ignores case and MinIO does not.

@@ -35,7 +35,8 @@ fn sample_export() -> Value {
     })
 }
 
-/// Plans the import of `export_json`, applies it to `config`, and returns the result for each entry.
+/// Plans the import of `export_json`, applies it to `config`, and returns the result for each
+/// entry.
 fn plan_and_apply(export_json: &Value, config: &mut Config) -> Vec<EntryReport> {
     let export = serde_json::from_value(export_json.clone()).unwrap();
     let ImportPlan { entries, steps } = plan::plan_import(&export, None, config, NOW_S);

@@ -33,8 +33,9 @@ pub struct Config {
     /// Cache of values computed from this version of the config.
     #[serde(skip)]
     pub version_cache: Memo,
-    /// The latest results of [`Config::get_or_derive`]. Unlike `version_cache`, this cache is shared with
-    /// later versions of the config, so that they can update those results incrementally.
+    /// The latest results of [`Config::get_or_derive`]. Unlike `version_cache`, this cache is
+    /// shared with later versions of the config, so that they can update those results
+    /// incrementally.
     #[serde(skip)]
     pub latest_derived_cache: Arc<Memo>,
 }
@@ -152,8 +153,8 @@ impl Config {
             // date.
             let mut latest_derived = latest_derived.lock();
             let value = update_value(&latest_derived.1, &latest_derived.0);
-            // Store the config without its `latest_derived_cache` field, which would otherwise form a reference
-            // cycle.
+            // Store the config without its `latest_derived_cache` field, which would otherwise form
+            // a reference cycle.
             *latest_derived = (
                 Self {
                     latest_derived_cache: Arc::default(),

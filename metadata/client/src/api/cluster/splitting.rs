@@ -22,8 +22,8 @@ pub struct SplitHistory {
 }
 
 impl SplitHistory {
-    /// Returns `group_id` and all groups split from it, directly or indirectly. A row that was first
-    /// committed to `group_id` may now be in any of them.
+    /// Returns `group_id` and all groups split from it, directly or indirectly. A row that was
+    /// first committed to `group_id` may now be in any of them.
     pub fn with_descendants(&self, group_id: MetaGroupId) -> Vec<MetaGroupId> {
         let mut group_ids = vec![group_id];
         // One pass suffices, because a child has a higher group id than its parent.

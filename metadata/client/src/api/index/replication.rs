@@ -192,8 +192,8 @@ pub struct TaskWithDestinationIds {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum TaskState {
-    /// Listed by `Task::pending_since_ms`, except that the versions of one key are listed in version order,
-    /// oldest first.
+    /// Listed by `Task::pending_since_ms`, except that the versions of one key are listed in
+    /// version order, oldest first.
     Pending,
     /// Listed by key.
     Failed,
