@@ -273,8 +273,8 @@ async fn run_on_new_cluster(
         gateway_count: arguments.gateways,
         is_isolated: fault_kinds.iter().any(|kind| kind.needs_namespaces()),
         is_cache_enabled: true,
-        // Gateways repack small objects into new stripes once a day. Shorten the day, so that this
-        // happens during the run.
+        // Gateways repack small objects into new stripes once a day. Shorten that interval
+        // (`lifecycle_day_length`), so that repacking happens during the run.
         lifecycle_day_length: Some(Duration::from_secs(20)),
         should_encrypt_objects: encrypts_objects(seed),
         backup_interval: BACKUP_INTERVAL,
@@ -562,8 +562,9 @@ async fn run_load_and_faults(
     // Wait until the stripes of overwritten objects have left the stripe table. Such a stripe stays
     // in the table while a reader or the latest backup may still need it.
     //
-    // Without this wait, `final_stripe_table` could list such a stripe. The nodes garbage-collect
-    // its shards once the gateways stop, so the later disk check would report them as missing.
+    // Without this wait, `final_stripe_table` could list such a stripe. Stopping the gateways
+    // releases the stripe, and the nodes then delete its shards. The later disk check would report
+    // them as missing.
     let mut final_stripe_table = None;
     match convergence::wait_for_convergence(cluster, repair_timeout, true).await {
         Ok(mut convergence) => {

@@ -2,7 +2,8 @@
 
 use serde::Serialize;
 
-/// Severity of a finding, worst first.
+/// Severity of a finding, worst first. The serde names in this file appear in the JSON output,
+/// which scripts parse, so they differ from the Rust names.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {

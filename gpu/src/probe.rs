@@ -32,7 +32,8 @@ pub struct Probe {
 }
 
 /// Detects the driver, the run-time compiler and the devices. Creates no CUDA context on any
-/// device. Gives up after one minute. The process-wide `TimeScale` factor applies to that timeout.
+/// device. Gives up after one minute. That timeout is multiplied by the process-wide `TimeScale`,
+/// which is raised on slow machines.
 #[must_use]
 pub fn probe() -> Probe {
     probe_with_timeout(STARTUP_TIMEOUT)

@@ -118,8 +118,8 @@ fn start_removals<M: RecordMemory>(
 /// Deletes the disk's shards of obsolete backups, and returns the number deleted.
 ///
 /// `metadata_state_id` is a random id that changes when the metadata is restored or reinitialised.
-/// Each disk stores the id of the metadata that it trusts. If the two ids match, every obsolete
-/// backup is deleted. If they differ, an obsolete backup is deleted only if its number is above
+/// Each disk stores the state id that it last accepted. If the two ids match, every obsolete backup
+/// is deleted. If they differ, an obsolete backup is deleted only if its number is above
 /// `last_backup_before_restore`. Nothing is deleted if they differ and `last_backup_before_restore`
 /// is `None`.
 ///

@@ -35,8 +35,8 @@ use tenfour_types::{DiskId, Shape, ShardIndex};
 /// Once a slot has this many previous disks ([`Slot::sources`]), it no longer moves just to improve
 /// balance.
 const MOVABLE_PREVIOUS_DISKS_MAX: usize = 4;
-/// Loads within 1/16 of each other count as balanced. Exact balance can take nearly 50% more moves
-/// if racks have unequal sizes, because that restricts which disks can exchange slots.
+/// Loads within 1/16 of each other count as balanced. Racks of unequal size restrict which disks
+/// can exchange slots, so exact balance can take nearly 50% more moves.
 const BALANCE_MARGIN_DIVISOR: u64 = 16;
 /// Maximum length of a chain of slot moves that takes load off one disk.
 const MOVE_CHAIN_LENGTH_MAX: usize = 3;
@@ -342,12 +342,12 @@ impl<'a> PlacementTable<'a> {
         Some((shard_index, new_disk))
     }
 
-    /// Swaps disks between the slots of a shortened stripe's stored shards and the slots of its
-    /// omitted shards. Repeats as long as a swap spreads the stored shards more widely. The row
-    /// keeps the same set of disks, so its width and the disks' loads do not change.
+    /// A shortened stripe leaves some slots of its row unused. Swaps disks between used and unused
+    /// slots. Repeats as long as a swap spreads the stored shards more widely. The row keeps the
+    /// same set of disks, so its width and the disks' loads do not change.
     ///
-    /// Among equally good swaps, prefers slots that this plan already moves. The stored shard's
-    /// slot counts first, because only that slot has data to copy.
+    /// Among equally good swaps, prefers slots that this plan already moves. The used slot takes
+    /// priority, because only it has data to copy.
     fn arrange_for_shortened_stripes(&mut self, group_index: usize, shape: Shape) {
         if shape == Shape::FULL {
             return;

@@ -1,7 +1,7 @@
 //! The messages that set up a connection after the authentication handshake. The initiator sends a
 //! request, and the acceptor responds with an accept or a reject. Each message is authenticated
-//! with the session key. Messages have a fixed size, so that file descriptors can be attached to
-//! the first byte.
+//! with the session key. Messages have a fixed size, so the receiver knows where each starts. It
+//! needs that to receive the file descriptors (`SCM_RIGHTS`) sent with the first byte.
 //!
 //! The layout, by byte offset:
 //!

@@ -53,7 +53,7 @@ pub struct FailureTolerance {
 }
 
 impl FailureTolerance {
-    /// Claims no tolerance for any kind of failure.
+    /// Makes no claim: every tolerance is unknown.
     pub const NONE: Self = Self {
         node_failures: None,
         disk_failures: None,
@@ -61,9 +61,9 @@ impl FailureTolerance {
     };
 
     fn from_health(health: &ClusterHealth) -> Self {
-        // A misplaced shard is not on its assigned disk, and can lower the tolerance. If the health
-        // report has not scanned all stripes with such shards, it warns that its tolerance may be
-        // too high. Ignore the tolerance in that case.
+        // Misplaced shards (those not on their assigned disk) can lower the tolerance. If the
+        // health report has not scanned all stripes with such shards, it warns that its tolerance
+        // may be too high. Ignore the tolerance in that case.
         let tolerance = health
             .tolerance
             .filter(|_| health.stripe_redundancy.has_scanned_all_misplaced);

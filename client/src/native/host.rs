@@ -3,8 +3,8 @@
 //!
 //! - Over `verbs`, the gateway's RDMA device reads and writes the memory in place, with no CPU
 //!   copy. If the memory cannot be registered, PUTs and GETs are copied through a pool buffer.
-//! - Over `tcp`, data is copied once, directly between the memory and the transport. So are GETs
-//!   over `shm` and HTTP.
+//! - Over `tcp`, data is copied once, directly between the memory and the transport.
+//! - GETs over `shm` and HTTP are also copied once.
 //! - Over `shm`, the gateway cannot read the memory, so a PUT is copied through a pool buffer in
 //!   chunks.
 //!

@@ -108,9 +108,9 @@ pub struct DiskSection {
     /// The disk id, unique in the cluster and never reused; 0 lets the node choose it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub id: u32,
-    /// Whether the node may use an id other than `id`. If true, `id` is only the preferred id for a
-    /// new disk. An existing disk keeps the id in its superblock. A disk that replaces a lost one
-    /// gets an unused id.
+    /// Whether a nonzero `id` is only a preference. If true, `id` applies only to a new disk. An
+    /// existing disk keeps the id in its superblock. A disk that replaces a lost one gets an unused
+    /// id.
     #[serde(default, skip_serializing_if = "is_default")]
     pub automatic_id: bool,
     /// The disk's data directory. In production, it should have a file system of its own.
@@ -266,8 +266,9 @@ pub struct GatewayFile {
     /// `x-amz-rdma-token`. Defaults to the first entry of `rdma_listen` that belongs to an RDMA
     /// device. If there is none, the host's first RDMA device is used.
     pub rdma_address: Option<String>,
-    /// Access key of the Dynamically Connected (DC) transport, for clients that use NVIDIA's
-    /// cuObject library. Must match the clients' `rdma_dc_key`, and has the same default.
+    /// The key of the RDMA Dynamically Connected (DC) transport (a 64-bit number, unrelated to S3
+    /// keys), for clients that use NVIDIA's cuObject library. Must match the clients'
+    /// `rdma_dc_key`, and has the same default.
     pub rdma_dc_key: Option<u64>,
     /// Whether to encrypt `tcp` connections from clients to `rdma_listen`: `auto`, `always` or
     /// `never`.
@@ -280,12 +281,12 @@ pub struct GatewayFile {
     /// Maximum number of object handles (open objects) that one user may hold on this gateway.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub handles_per_user: Option<u64>,
-    /// Maximum total size of the objects that one user holds open on this gateway. An object counts
-    /// once per handle.
+    /// Maximum total size in bytes of the objects that one user holds open on this gateway. An
+    /// object counts once per handle.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pinned_per_user: Option<ByteSize>,
-    /// Memory for copies of open objects, which clients read with one-sided RDMA reads instead of
-    /// requests. Set this to 0 to disable one-sided reads.
+    /// Memory for caching open objects, so that clients can fetch them with one-sided RDMA READs
+    /// without sending a request. Set this to 0 to disable one-sided reads.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub one_sided_memory: Option<ByteSize>,
     /// Minimum size of a direct read. In a direct read, nodes that have `client_listen` send the
@@ -333,7 +334,7 @@ pub struct GatewayFile {
     /// Address of the unauthenticated Prometheus endpoint, `/metrics`; disabled by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub metrics: Option<HostPort>,
-    /// Maximum number of buckets with per-bucket metrics; 0 disables per-bucket metrics.
+    /// Maximum number of S3 buckets with per-bucket metrics; 0 disables per-bucket metrics.
     #[serde(default, skip_serializing_if = "is_default")]
     pub metrics_buckets: usize,
     /// Log filter, in the same syntax as the `TENFOUR_LOG` environment variable. It overrides that

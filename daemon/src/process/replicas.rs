@@ -101,8 +101,8 @@ async fn replace_voter(
     {
         bail!("metadata group {} has no leader", group_status.group);
     }
-    // If the cluster supports moving groups between replicas, the old replica may be only a
-    // learner. It must be replaced in that case too.
+    // If the cluster supports moving groups between replicas, the old replica might be a learner
+    // rather than a voter. It must be replaced in that case too.
     let can_move_groups = metadata.group_locations().await?.is_some();
     let has_old_replica = |group_status: &GroupStatus| {
         group_status.voters.contains(&old_replica_id)

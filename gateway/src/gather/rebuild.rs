@@ -5,8 +5,8 @@
 //! shard is therefore checked against its own digest. On a mismatch, it is reconstructed again from
 //! a different set of ten shards.
 //!
-//! A partly reconstructed shard cannot be checked against the digest, so it is only as reliable as
-//! the inputs and the codec.
+//! If only a byte range of a shard is reconstructed, the digest cannot be checked, so the result is
+//! only as reliable as the inputs and the codec.
 
 use super::{Gather, GatherError, plan};
 use bytes::Bytes;
@@ -106,8 +106,8 @@ impl Gather {
     /// were used, so that another shard is fetched instead. Successive calls exclude parity shards
     /// in index order.
     ///
-    /// Exclusions accumulate until fewer than ten shards would remain. At that point, all but the
-    /// newest exclusion are lifted, because the newest excluded shard may be the only corrupt one.
+    /// Exclusions accumulate until fewer than ten shards would remain. The earlier exclusions are
+    /// then undone, since those shards may be intact.
     fn exclude_next_parity_shard(
         &mut self,
         range: &Range<usize>,

@@ -5,12 +5,13 @@
 //! 1. A candidate that has seen a replica with a longer log postpones its next election by two
 //!    seconds. This delay persists even after a new leader has been elected.
 //! 2. If only two replicas survive, the one with the shorter log cannot win. But openraft orders
-//!    the votes of one term by replica id. If the replica that cannot win has the greater id, its
-//!    vote for itself outranks the other's request. The other candidate is then *blocked*.
+//!    the votes of one term by replica id. If the replica with the shorter log has the greater id,
+//!    it votes for itself and rejects the other replica's vote request for that term. The other
+//!    candidate is then *blocked*.
 //!
-//! After a second leader failure, these delays would leave the group without a leader for four to
-//! six seconds instead of two. This module makes a replica campaign as soon as its election timeout
-//! expires, and retry soon after it is blocked.
+//! If the new leader fails too, these delays would leave the group leaderless for 4-6 s instead of
+//! 2 s. This module makes a replica campaign as soon as its election timeout expires, and retry
+//! soon after it is blocked.
 
 use crate::raft::network::GroupLiveness;
 use crate::raft::timing::RaftTiming;

@@ -24,8 +24,9 @@ use tokio::time::Instant;
 /// Initial and maximum backoff.
 const BACKOFF_MIN_AND_MAX: (Duration, Duration) =
     (Duration::from_secs(5), Duration::from_secs(300));
-/// Maximum number of failed shards that are remembered individually. Beyond this limit, a failed
-/// shard that is stored away from its assigned disk gets no backoff, and is retried in every round.
+/// Maximum number of failed shards that are remembered individually. Further failures are tracked
+/// only by slot. An untracked shard on a disk other than its assigned one is therefore retried in
+/// every round.
 const TRACKED_SHARDS_MAX: usize = 1 << 18;
 
 /// Shards that could not be repaired.

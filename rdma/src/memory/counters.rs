@@ -14,7 +14,7 @@ pub struct AdoptedMemoryStats {
     /// place. On a `verbs` connection, this counts each RDMA WRITE from such memory, and each time
     /// that the peer is granted access to such memory.
     pub device_transfers: u64,
-    /// Total bytes of the zero-copy transfers.
+    /// Total bytes moved by the zero-copy transfers (not an amount of device memory).
     pub device_bytes: u64,
 }
 

@@ -17,8 +17,8 @@ use tokio::net::TcpStream;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-/// Maximum number of queued frames. The send queue already limits this end's own requests, so in
-/// practice the limit applies to responses to the peer's requests.
+/// Maximum number of queued frames. Local requests are already bounded by the connection's send
+/// queue depth, so only responses to the peer can fill the outbox.
 const QUEUED_FRAMES_MAX: usize = 1024;
 /// Maximum number of slices per `writev(2)`.
 const IO_SLICES_MAX: usize = 64;

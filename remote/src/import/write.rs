@@ -27,9 +27,9 @@ pub enum ImportPrerequisite {
     AbsentAtSource,
     /// This version must have been imported. `None` means the current version.
     ImportedVersion(Option<VersionRef>),
-    /// Like `ImportedVersion`, but the key also gets a deferred tombstone. That tombstone only
-    /// records that a client has changed the key's tags or Object Lock settings. It deletes
-    /// nothing.
+    /// Like `ImportedVersion`, but the key also gets a deferred tombstone. Here the deferred
+    /// tombstone doubles as a flag that a client has changed the key's tags or Object Lock
+    /// settings. It deletes nothing.
     VersionAndDeferredTombstone(Option<VersionRef>),
     /// The key must get a tombstone, so that its versions at the source are never imported.
     Tombstone,

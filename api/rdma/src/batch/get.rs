@@ -195,9 +195,9 @@ fn requested_bytes(object: &OpenObject) -> u64 {
     object.range.1 - object.range.0
 }
 
-/// Places the objects in order into `free_bytes` of buffer space, and replaces each one that does
-/// not fit with an error. Returns one value per object: its size if it was rejected, and otherwise
-/// 0.
+/// Subtracts each object's size from `free_bytes`, in order. An object that does not fit is
+/// replaced with a buffer-too-small error. Returns one value per object: its size if it was
+/// rejected, and otherwise 0.
 fn reject_overflowing_objects(open_results: &mut [OpenResult], mut free_bytes: u64) -> Vec<u64> {
     let reject_if_too_large = |result: &mut OpenResult| {
         let object_bytes = result.as_ref().map_or(0, requested_bytes);

@@ -146,8 +146,8 @@ pub(super) fn extract_access_request<T>(
 }
 
 /// Opens the request body for reading. The returned flag says whether the body has signed
-/// `aws-chunked` chunks. The source computes the checksums in `default_checksum_kinds`, in addition
-/// to any that the client chose.
+/// `aws-chunked` chunks. The returned `BodySource` computes the checksums in
+/// `default_checksum_kinds`, in addition to any that the client chose.
 pub(super) fn open_body<T>(
     request: &S3Request<T>,
     default_checksum_kinds: &[ChecksumKind],

@@ -313,8 +313,8 @@ impl Operations {
     /// Fills in the encryption and checksum of `completed_upload` from the new object's metadata.
     /// Does nothing if the object has since been replaced.
     ///
-    /// A retried CompleteMultipartUpload needs this. Both values were stored with the upload, which
-    /// the first attempt removed.
+    /// A retried CompleteMultipartUpload needs this. The first attempt deleted the upload record,
+    /// which held the encryption settings and the checksum.
     async fn fill_encryption_and_checksum(
         &self,
         access_request: &AccessRequest,

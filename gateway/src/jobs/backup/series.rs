@@ -19,8 +19,8 @@ use tenfour_types::level::INCREMENTAL_BACKUPS_LEVEL;
 /// Maximum number of increments after a full backup. A restore reads all of them, and a damaged one
 /// invalidates its successors.
 const INCREMENTS_MAX: usize = 144;
-/// A new full backup is due when the total size of the increments exceeds the size of the last full
-/// backup divided by this value. Beyond that size, restoring from a new full backup is cheaper than
+/// A full backup is due once the increments total more than 1/N of the last full backup's size,
+/// where N is this value. Beyond that size, restoring from a new full backup is cheaper than
 /// applying the increments.
 const INCREMENTS_SIZE_DIVISOR: u64 = 2;
 /// Minimum total size of the increments before their size triggers a full backup.
@@ -76,8 +76,8 @@ impl SeriesStatus {
         }
     }
 
-    /// If an increment can build on the newest backup, returns that backup and its Raft log index
-    /// in each metadata group that holds objects.
+    /// Returns the base for the next increment, if any: the newest backup, with the Raft log index
+    /// that it reached in each object metadata group.
     pub(super) fn increment_base(&self) -> Option<(&BackupInfo, GroupLogIndexes)> {
         let newest_backup = self
             .backup_series

@@ -4,8 +4,8 @@
 //! openraft calls this a snapshot transfer. Afterwards it assumes that the replica's log matches up
 //! to the snapshot's last entry. This module tries three methods in order:
 //!
-//! 1. Send the missing entries as ordinary appends. They come from the log archive, which keeps
-//!    purged entries, if it reaches back far enough.
+//! 1. Send the missing entries as ordinary appends. This works only if the log archive, which keeps
+//!    purged entries, still has all of them.
 //! 2. Resume an interrupted table copy, then send the later entries from the archive. A table copy
 //!    is the transfer of all rows of the state machine's tables.
 //! 3. Start a new table copy.
@@ -48,8 +48,8 @@ const PAUSE_MAX: Duration = Duration::from_millis(200);
 /// Target size of the entries in one message. The message's last entry may make it exceed this
 /// size.
 const MESSAGE_TARGET_BYTES: usize = 2 << 20;
-/// After every this many messages, the sender waits until the replica has applied their entries.
-/// This bounds the replica's memory use, since openraft keeps unapplied entries in memory.
+/// Maximum number of messages to send before waiting for the replica to apply their entries. This
+/// bounds the replica's memory use, since openraft keeps unapplied entries in memory.
 const UNAPPLIED_MESSAGES_MAX: usize = 8;
 /// The transfer fails if the replica applies nothing for this long.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(60);

@@ -26,8 +26,8 @@ use std::time::{Duration, Instant};
 use tenfour_metadata_client::net::FrameKind;
 use tenfour_types::Scaled;
 
-/// How long after startup the polled voters' log positions are used to deny votes, in election
-/// timeouts.
+/// Length of the startup period, in election timeouts. During it, a candidate is denied if its log
+/// is behind that of a polled voter.
 const STARTUP_POLL_ELECTION_TIMEOUTS: u32 = 10;
 
 /// Denies votes to candidates whose logs are known to be out of date. One per group.

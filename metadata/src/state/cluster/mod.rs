@@ -2,8 +2,8 @@
 //! cluster map, buckets, users and the gateways' leases. A lease is a gateway's session with the
 //! metadata service.
 //!
-//! A change that affects the other metadata groups appends *fences*: consecutively numbered records
-//! that each of those groups commits in order. The server withholds the reply until every group has
+//! Group 0 propagates a change to the other groups through a queue of numbered records (*fences*),
+//! which each group commits in order. The server withholds the reply until every group has
 //! committed the change's fences. Once a caller has the reply, the change is therefore in effect in
 //! every group.
 

@@ -1,6 +1,7 @@
 //! Runs openraft's storage test suite on the log store and state machine. The suite runs once for
 //! metadata group 0, which stores its tables in sled. It runs again for another group, which stores
-//! them in fjall. The `reopened` module adds tests of restarts and of replication reads.
+//! them in fjall. The `reopened` module adds tests of restarts, and of the log reads that a leader
+//! makes to replicate entries.
 
 use crate::raft::{GroupTables, StateMachine};
 use crate::raft_types::{StorageError, TypeConfig};

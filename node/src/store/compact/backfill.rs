@@ -37,8 +37,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// `UNREADABLE_SEGMENTS_MAX` segments remain unreadable, the disk is considered failed.
 const SCAN_ATTEMPTS_MAX: u32 = 3;
 const UNREADABLE_SEGMENTS_MAX: usize = 8;
-/// Delay before a retry after an error. Also the polling interval while the scan waits for a
-/// checkpoint, because the index holds too many rows in memory.
+/// Delay before a retry after an error. When the index holds too many rows in memory, the scan also
+/// polls at this interval until a checkpoint has flushed them.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Backfill produces a tombstone for each scanned record that a newer write has superseded. At most
 /// this many are queued in `pending_tombstones`, and any more are discarded.
@@ -56,8 +56,8 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
     }
 
     fn scan_unindexed_segments(&mut self) -> Result<(), ShardError> {
-        // Wait until the appender has erased the torn records. It handles this empty job only after
-        // that.
+        // Wait until the appender has erased the torn records. The empty job is a barrier: the
+        // appender handles it only after it has erased them.
         submit_backfill_batch(&self.append_queue, None)?;
         let (gap_and_headers, rebuild_generation) = {
             let state = self.shared.space.lock();

@@ -12,8 +12,9 @@
 //!
 //! The set of voters comes from openraft's metrics, which may lag by one iteration of its core
 //! loop. That is safe, because a membership change takes two steps, at least one iteration apart.
-//! It first enters joint consensus, and then leaves it. The metrics can therefore miss only the
-//! first step. During joint consensus, any leader still needs a majority of the old voters.
+//! The group first enters joint consensus, and then leaves it. If the metrics show a stable
+//! membership, the group has therefore at most entered joint consensus. During joint consensus, any
+//! leader still needs a majority of the old voters.
 //!
 //! A probe does not postpone a follower's election timeout, so a leader with a hung disk is still
 //! replaced. If the probes cannot confirm leadership, the read falls back to openraft's own check.
