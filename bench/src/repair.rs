@@ -118,7 +118,7 @@ async fn measure_repair(
     let disk_dir = node_config
         .disks
         .first()
-        .context("the node whose disk the benchmark fails has no disk in its configuration")?
+        .context("cannot inject a disk failure: the chosen node has no disk in its configuration")?
         .dir
         .clone();
 

@@ -370,9 +370,7 @@ fn print_stages(results: &[MeasurementResult]) {
     if distinct_stage_names.is_empty() {
         return;
     }
-    println!(
-        "\n  gateway CPU seconds per GiB by stage (in parentheses: mean wall-clock ms per run of the stage):"
-    );
+    println!("\n  gateway cost by stage: CPU s/GiB (mean latency in ms):");
     let format_row = |result: &MeasurementResult| {
         let transferred_gib = result.transferred_bytes().max(1.0) / f64::from(1 << 30);
         let format_cell = |name: &&str| {

@@ -274,8 +274,8 @@ fn check_pcie_slot(host_root: &HostRoot, port: &RdmaPort) -> Option<Finding> {
         None => return None,
     };
     let text = format!(
-        "the card of {} uses only {degraded_pcie_text}: move it to another PCI Express slot, or \
-         check the slot's BIOS settings",
+        "network adapter {} runs at only {degraded_pcie_text}: move it to another PCI Express \
+         slot, or check the slot's BIOS settings",
         port.name()
     );
     Some(Finding::warning(TOPIC, text))
@@ -394,7 +394,7 @@ mod tests {
             Severity::Fatal
         );
         assert!(
-            find_by_prefix(&findings, "the card of mlx5_0")
+            find_by_prefix(&findings, "network adapter mlx5_0 runs at only")
                 .text
                 .contains("8 of its 16 PCI Express lanes")
         );

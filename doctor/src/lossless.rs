@@ -192,8 +192,8 @@ fn check_ecn(host_root: &HostRoot, interface: &str, priority: u8) -> Option<Find
         .peekable();
     if !enable_files.iter().any(|file| host_root.exists(file)) {
         let text = format!(
-            "cannot read the ECN settings of {interface}: only NVIDIA's own driver exposes them; \
-             with the in-kernel driver, ECN is enabled"
+            "cannot check ECN on {interface}: only NVIDIA's out-of-tree driver exposes the \
+             settings. If you use the in-kernel driver, ECN is enabled and no action is needed"
         );
         return Some(Finding::unchecked(TOPIC, text));
     }

@@ -215,7 +215,9 @@ fn check_nodes(health: &ClusterHealth) -> Finding {
         }
         ([], 1, _) => "A disk is out of service".to_owned(),
         ([], disk_count, _) => format!("{disk_count} disks are out of service"),
-        ([node_id], ..) => format!("Of {active_node_count} nodes, {node_id} is not responding"),
+        ([node_id], ..) => {
+            format!("Node {node_id} is not responding (1 of {active_node_count} nodes)")
+        }
         (node_ids, ..) => {
             format!(
                 "Of {active_node_count} nodes, {} are not responding ({})",
@@ -421,8 +423,8 @@ fn check_stripe_shapes(ClusterHealth { shapes, .. }: &ClusterHealth) -> Option<F
              --help`."
         ),
         None => format!(
-            "The cluster is still counting its stripes by shape (data + parity shards); some may \
-             be wider than {current_shape}, and survive fewer node losses."
+            "The scan of stripe layouts has not finished. Stripes wider than {current_shape} may \
+             exist, and would survive fewer node losses."
         ),
     };
     Some((Severity::Warning, text))
@@ -650,7 +652,7 @@ mod tests {
             verdict_with_nodes_down(1),
             (
                 Severity::Warning,
-                "Of 14 nodes, n1 is not responding; the cluster can tolerate losing any 3 more."
+                "Node n1 is not responding (1 of 14 nodes); the cluster can tolerate losing any 3 more."
                     .into()
             )
         );

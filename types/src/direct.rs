@@ -172,8 +172,8 @@ pub enum DeliveryError {
     #[error("the node failed to write the data to the client's memory")]
     WriteFailed,
     #[error(
-        "the direct read expired: the node had already discarded the data when it was told to \
-         send it to the client"
+        "the direct read expired: the node discarded the data before the request to send it \
+         arrived"
     )]
     Expired,
 }

@@ -104,8 +104,7 @@ pub async fn run(arguments: ScaleArguments) -> Result<()> {
     if !labels_exceeding_limit.is_empty() {
         let row_count: usize = tables.iter().map(ScalingTable::row_count).sum();
         bail!(
-            "{} of {row_count} measurements exceed their limit on growth with cluster size or \
-             object count: {}",
+            "{} of {row_count} measurements grow faster than allowed: {}",
             labels_exceeding_limit.len(),
             labels_exceeding_limit.join("; ")
         );
@@ -224,7 +223,7 @@ fn measure_objects_disks_and_nodes(
         ));
         let hours = default_model.rebuild_hours(node_count as u32);
         Ok(vec![Measurement::new(
-            "time to rebuild a lost disk: h",
+            "time to rebuild a lost disk (hours)",
             GrowthLimit::Constant,
             hours,
         )])

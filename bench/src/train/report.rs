@@ -100,8 +100,9 @@ pub(super) fn print_results_table(rows: &[WorkloadResult], processes: &MeasuredP
     };
     table::print(&header, &rows.iter().map(format_row).collect::<Vec<_>>());
     println!(
-        "\n  operations: images for an epoch; parts saved or ranges read back for a checkpoint; \
-         all requests for tenants.\n  p50, p99: per request; for tenants, image GETs of the \
+        "\n  An operation is one image (epoch workloads), one part or range (checkpoint \
+         workloads) or one request (multi-tenant workload).\
+         \n  p50, p99: per request; for tenants, image GETs of the \
          tenant with the highest p99. CPU: per operation."
     );
     for batch_row in rows

@@ -173,8 +173,8 @@ impl Gateway {
                 skipped_sse_c_versions: skipped_sse_c,
                 ..
             } = pass_result;
-            tracing::info!(group = %group_id, %shape, restriped = restriped_versions, failed = failed_versions, sse_c = skipped_sse_c, "finished a pass that rewrites a metadata group's objects in the current stripe \
-                 shape (restriping)");
+            tracing::info!(group = %group_id, %shape, restriped = restriped_versions, failed = failed_versions, sse_c = skipped_sse_c, "finished a pass of restriping a metadata group's objects to the current \
+                erasure-coding layout");
             let day_divisor = if restriped_versions + failed_versions > 0 {
                 RETRY_DAY_DIVISOR
             } else {

@@ -100,7 +100,7 @@ enum SessionError {
     Connection(#[from] tenfour_rdma::ConnectionError),
     #[error("fabric operation failed: {0}")]
     Operation(#[from] tenfour_rdma::OperationError),
-    #[error("failed to grant the peer a buffer for shard writes (staging slot): {0}")]
+    #[error("failed to grant the peer RDMA access to a staging buffer for shard writes: {0}")]
     Grant(#[from] tenfour_rdma::GrantError),
     #[error("a storage thread died while handling a request from this peer")]
     JobDropped,

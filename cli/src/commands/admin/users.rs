@@ -193,8 +193,9 @@ fn check_can_add_user(config: &Config, user: &User, has_explicit_access_key: boo
         .is_ok_and(|user| user.owner.is_none())
     {
         bail!(
-            "IAM user {name} already exists: run `aws iam create-access-key --user-name {name}` \
-             to give it an access key, or choose another name for a user that owns buckets"
+            "{name} is already an IAM user. To give it an access key, run `aws iam \
+             create-access-key --user-name {name}`. To create a bucket-owning user, choose \
+             another name"
         );
     }
     if config.users.contains_key(access_key) {

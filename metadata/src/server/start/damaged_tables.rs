@@ -111,7 +111,8 @@ pub(in crate::server) fn add_table_damage_to_reason(core: &ReplicaCore, reason: 
         }
     };
     format!(
-        "the tables of metadata group {group_id} are damaged ({damage_description}). {recovery_advice}. {reason}"
+        "the tables of metadata group {group_id} are damaged ({damage_description}). \
+         {recovery_advice}. Original error: {reason}"
     )
 }
 

@@ -106,8 +106,8 @@ pub(in crate::server) fn adopt_stored_id(config: &mut MetadataServerConfig) -> b
     {
         tracing::warn!(
             %error,
-            "failed to record the configured replica id in the data directory; keep \
-             `replace_lost` set, or the replica will not be able to restart"
+            "failed to save the configured replica id in the data directory; this replica can \
+             restart only while `replace_lost` is set"
         );
     }
     set_replica_id(config, stored_id);

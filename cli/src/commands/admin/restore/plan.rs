@@ -152,9 +152,9 @@ pub(super) async fn for_multi_host_cluster(
         job.replicas_to_build = replica_addresses.into_iter().map(to_location).collect();
         job.mismatch_log_path = output_dir.join("restored-metadata.txt");
         job.next_steps = format!(
-            "copy {}/replica-N to the machine of replica N ({replica_addresses_text}), set \
-             `folder` in that replica's configuration to the copy, and start all replicas. Set \
-             `replace_lost = true` on each replica whose configured id differs from N",
+            "for each replica N: 1. copy {}/replica-N to its host ({replica_addresses_text}); 2. \
+             set `folder` in that host's configuration to the copied directory; 3. if the id in \
+             that configuration is not N, set `replace_lost = true`. Then start all replicas",
             output_dir.display()
         );
         return Ok(job);
