@@ -422,14 +422,14 @@ async fn run_load_and_faults(
     }
     let mut intruder_tasks = JoinSet::new();
     for (intruder_index, address) in (0..).zip(&cluster.http_endpoints) {
-        let intruder = Intruder::new(
+        let unauthorized_client = Intruder::new(
             intruder_index,
             address,
             recorder.clone(),
             version_registry.clone(),
             seed,
         )?;
-        intruder_tasks.spawn_local(intruder.run(deadline));
+        intruder_tasks.spawn_local(unauthorized_client.run(deadline));
     }
     let metadata_client =
         tenfour_daemon::connect::connect(&read_local_cluster_section(&cluster.dir)?).await?;

@@ -34,7 +34,7 @@ use tenfour_types::{DiskId, Shape, ShardIndex};
 
 /// Once a slot has this many previous disks ([`Slot::sources`]), it no longer moves just to improve
 /// balance.
-const MOVABLE_PREVIOUS_DISKS_MAX: usize = 4;
+const PREVIOUS_DISKS_BEFORE_PINNING: usize = 4;
 /// Loads within 1/16 of each other count as balanced. Racks of unequal size restrict which disks
 /// can exchange slots, so exact balance can take nearly 50% more moves.
 const BALANCE_MARGIN_DIVISOR: u64 = 16;
@@ -102,7 +102,7 @@ pub fn rebalance(old_groups: &[PlacementGroup], map: &ClusterMap) -> Vec<Placeme
             group
                 .slots
                 .each_ref()
-                .map(|slot| slot.sources.len() < MOVABLE_PREVIOUS_DISKS_MAX)
+                .map(|slot| slot.sources.len() < PREVIOUS_DISKS_BEFORE_PINNING)
         })
         .collect();
     groups_from_table(

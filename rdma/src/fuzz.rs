@@ -8,7 +8,7 @@
 //! decoders must withstand malformed input even from an authenticated peer.
 
 use crate::handshake::{HELLO_BYTES_MAX, accept_session, initiate_session, read_first_message};
-use crate::setup::{Role, SETUP_BYTES, SIGNED_BYTES, Setup, mac};
+use crate::setup::{Role, SETUP_BYTES, SIGNED_BYTES, SetupMessage, mac};
 use crate::shm::descriptor::{DESCRIPTOR_BYTES, Descriptor};
 use crate::tcp::frame::{Frame, HEADER_BYTES};
 use crate::{AdvertisedEndpoint, ClusterKey, Endpoint};
@@ -95,8 +95,8 @@ pub fn setup(bytes: &[u8]) -> bool {
 }
 
 fn check_setup_round_trip(bytes: &[u8; SETUP_BYTES], key: &ClusterKey) -> bool {
-    let results_by_role =
-        [Role::Initiator, Role::Acceptor].map(|role| (role, Setup::decode(bytes, key, role)));
+    let results_by_role = [Role::Initiator, Role::Acceptor]
+        .map(|role| (role, SetupMessage::decode(bytes, key, role)));
     assert!(
         results_by_role
             .iter()
@@ -109,7 +109,7 @@ fn check_setup_round_trip(bytes: &[u8; SETUP_BYTES], key: &ClusterKey) -> bool {
         let Some(setup) = setup else { return false };
         let round_tripped_setup = setup
             .encode(key, role)
-            .and_then(|bytes| Setup::decode(&bytes, key, role));
+            .and_then(|bytes| SetupMessage::decode(&bytes, key, role));
         assert_eq!(round_tripped_setup.as_ref(), Some(&setup));
         true
     })
@@ -335,7 +335,7 @@ mod tests {
     fn setup_messages_round_trip() {
         let encode_setup = |kind, provider, private_data: &[u8], role| {
             let (private_data, encryption) = (private_data.to_vec(), EncryptionOffer::PlainText);
-            let setup = Setup {
+            let setup = SetupMessage {
                 kind,
                 provider,
                 private_data,

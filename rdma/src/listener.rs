@@ -14,7 +14,7 @@ use crate::handshake::unauthenticated_peers::UnauthenticatedPeers;
 use crate::handshake::{Session, accept_session};
 use crate::link::Link;
 use crate::local::LocalEnd;
-use crate::setup::{Setup, SetupKind};
+use crate::setup::{SetupKind, SetupMessage};
 #[cfg(feature = "verbs")]
 use crate::verbs;
 use crate::{
@@ -410,7 +410,7 @@ impl AuthenticatedStream {
 pub struct IncomingConnection {
     domain: Domain,
     session: Session,
-    setup_request: Setup,
+    setup_request: SetupMessage,
     stream: AuthenticatedStream,
 }
 

@@ -6,7 +6,7 @@ use crate::config::DomainConfig;
 use crate::engine::QueuePair;
 use crate::handshake::{Session, initiate_session};
 use crate::memory::Pool;
-use crate::setup::{Setup, SetupKind};
+use crate::setup::{SetupKind, SetupMessage};
 use crate::wire::{ConnectionEncryption, EncryptionOffer};
 use crate::{ConnectError, Provider};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -38,9 +38,9 @@ impl LocalEnd {
         kind: SetupKind,
         provider: Provider,
         private_data: Vec<u8>,
-    ) -> Setup {
+    ) -> SetupMessage {
         let pool_bytes = self.pool.capacity_bytes() as u64;
-        Setup {
+        SetupMessage {
             kind,
             provider,
             private_data,
@@ -56,13 +56,13 @@ impl LocalEnd {
         provider: Provider,
         is_encrypted: bool,
         private_data: Vec<u8>,
-    ) -> Setup {
+    ) -> SetupMessage {
         let encryption = if is_encrypted {
             EncryptionOffer::Preferred
         } else {
             EncryptionOffer::PlainText
         };
-        Setup {
+        SetupMessage {
             encryption,
             ..self.build_setup_message(SetupKind::Accept, provider, private_data)
         }
@@ -70,8 +70,8 @@ impl LocalEnd {
 
     /// Builds the message that rejects a peer because this end requires encryption and the peer
     /// does not support it.
-    pub(crate) fn build_encryption_required_message(&self, provider: Provider) -> Setup {
-        Setup {
+    pub(crate) fn build_encryption_required_message(&self, provider: Provider) -> SetupMessage {
+        SetupMessage {
             encryption: EncryptionOffer::Required,
             ..self.build_setup_message(SetupKind::Reject, provider, Vec::new())
         }

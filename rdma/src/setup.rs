@@ -47,7 +47,7 @@ pub(crate) enum SetupKind {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Setup {
+pub(crate) struct SetupMessage {
     pub(crate) kind: SetupKind,
     pub(crate) provider: Provider,
     pub(crate) private_data: Vec<u8>,
@@ -55,7 +55,7 @@ pub(crate) struct Setup {
     pub(crate) pool_bytes: u64,
 }
 
-impl Setup {
+impl SetupMessage {
     /// Checks the peer's response (`self`) against `local_offer`, this end's encryption offer.
     /// Returns whether the connection is encrypted. Fails if the peer rejected the connection, or
     /// if the peer's encryption choice conflicts with `local_offer`.
@@ -184,7 +184,7 @@ mod tests {
         let encode = |kind, nonce_byte, pool_bytes, role| {
             let private_data = Greeting::new([nonce_byte; 32]).encode().to_vec();
             let encryption = EncryptionOffer::PlainText;
-            let setup = Setup {
+            let setup = SetupMessage {
                 kind,
                 provider: Provider::Tcp,
                 private_data,
@@ -214,12 +214,12 @@ mod tests {
             flipped_bit in 0usize..SETUP_BYTES * 8,
         ) {
             let key = ClusterKey::from_bytes([3; 32]);
-            let setup = Setup { kind: SetupKind::Accept, provider: Provider::Shm, private_data, encryption, pool_bytes };
+            let setup = SetupMessage { kind: SetupKind::Accept, provider: Provider::Shm, private_data, encryption, pool_bytes };
             let mut bytes = setup.encode(&key, Role::Acceptor).unwrap();
-            prop_assert_eq!(Setup::decode(&bytes, &key, Role::Acceptor), Some(setup));
-            prop_assert_eq!(Setup::decode(&bytes, &key, Role::Initiator), None);
+            prop_assert_eq!(SetupMessage::decode(&bytes, &key, Role::Acceptor), Some(setup));
+            prop_assert_eq!(SetupMessage::decode(&bytes, &key, Role::Initiator), None);
             bytes[flipped_bit / 8] ^= 1 << (flipped_bit % 8);
-            prop_assert_eq!(Setup::decode(&bytes, &key, Role::Acceptor), None);
+            prop_assert_eq!(SetupMessage::decode(&bytes, &key, Role::Acceptor), None);
         }
 
         /// Even a peer with the session key cannot make the decoder panic.
@@ -231,7 +231,7 @@ mod tests {
             bytes[..32].copy_from_slice(&body);
             let mac = mac(&key, Role::Initiator, bytes.first_chunk().unwrap());
             bytes[SIGNED_BYTES..].copy_from_slice(mac.as_bytes());
-            if let Some(setup) = Setup::decode(&bytes, &key, Role::Initiator) {
+            if let Some(setup) = SetupMessage::decode(&bytes, &key, Role::Initiator) {
                 prop_assert!(setup.private_data.len() <= PRIVATE_DATA_BYTES_MAX);
             }
         }

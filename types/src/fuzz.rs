@@ -125,7 +125,7 @@ pub fn rdma_token(bytes: &[u8]) -> bool {
 }
 
 /// Fuzzes the decoders of object manifests and stripe metadata ([`StripeRow`]).
-pub fn rows(bytes: &[u8]) -> bool {
+pub fn manifests_and_stripe_rows(bytes: &[u8]) -> bool {
     decodes_and_round_trips::<Manifest>(bytes) | decodes_and_round_trips::<StripeRow>(bytes)
 }
 
@@ -292,11 +292,11 @@ mod tests {
         };
         let seeds = [
             ("hello", hello.to_bytes()),
-            ("hello-of-a-fetcher", read_only_hello.to_bytes()),
+            ("read-only-hello", read_only_hello.to_bytes()),
             ("fetch", fetch.to_bytes()),
-            ("fetch-by", fetch_at_epoch.to_bytes()),
+            ("fetch-at-epoch", fetch_at_epoch.to_bytes()),
             ("fetch-unverified", fetch_unverified.to_bytes()),
-            ("compute", reconstruct_request.to_bytes()),
+            ("reconstruct", reconstruct_request.to_bytes()),
             ("verify", ToNode::Verify { request_id, shards }.to_bytes()),
             ("ask-status", ToNode::Status { request_id }.to_bytes()),
             (
@@ -446,9 +446,12 @@ mod tests {
         let seeds = [
             ("greeting", Greeting::new([7; 32]).encode().to_vec()),
             ("login", login.to_bytes()),
-            ("proved", LoginResponse::Accepted([5; 32]).to_bytes()),
             (
-                "not-believed",
+                "login-accepted",
+                LoginResponse::Accepted([5; 32]).to_bytes(),
+            ),
+            (
+                "login-rejected",
                 LoginResponse::Rejected(slow_down_rejection()).to_bytes(),
             ),
             (
@@ -801,7 +804,7 @@ mod tests {
             ),
             ("stripe-row", row.to_bytes()),
         ];
-        replay("types_rows", rows, &seeds);
+        replay("types_rows", manifests_and_stripe_rows, &seeds);
     }
 
     #[test]

@@ -125,7 +125,7 @@ impl ObjectCopies {
             sleep(RELEASE_POLL_INTERVAL).await;
         }
         increment(&self.counters.declined_loads);
-        let used_bytes = self.counters.open_loaded_bytes.load(Relaxed);
+        let used_bytes = self.counters.in_memory_copy_bytes.load(Relaxed);
         let reason = if is_within_size_limit && used_bytes + needed_bytes <= self.capacity_bytes {
             format!(
                 "the gateway already holds its maximum of {COPIES_MAX} objects in memory for one-sided \
@@ -152,7 +152,7 @@ impl ObjectCopies {
             return (!copy.is_evicted()).then_some(copy);
         }
         copies_by_key.retain(|_, copy| copy.strong_count() > 0);
-        let used_bytes = &self.counters.open_loaded_bytes;
+        let used_bytes = &self.counters.in_memory_copy_bytes;
         if used_bytes.load(Relaxed) + charged_bytes > self.capacity_bytes
             || copies_by_key.len() as u64 >= COPIES_MAX
         {
@@ -306,7 +306,7 @@ impl ObjectCopy {
 
 impl Drop for ObjectCopy {
     fn drop(&mut self) {
-        let used_bytes = &self.object_copies.counters.open_loaded_bytes;
+        let used_bytes = &self.object_copies.counters.in_memory_copy_bytes;
         used_bytes.fetch_sub(self.charged_bytes, Relaxed);
     }
 }

@@ -86,10 +86,10 @@ impl HandleUsageTracker {
             user.to_owned(),
             (handle_count + 1, pinned_bytes + object_bytes),
         );
-        increment(&self.counters.opened_handles);
+        increment(&self.counters.handles_opened_total);
         increment(&self.counters.open_handles);
         self.counters
-            .open_pinned_bytes
+            .pinned_object_bytes
             .fetch_add(object_bytes, Relaxed);
         Ok(HandleCharge {
             tracker: self.clone(),
@@ -115,8 +115,8 @@ impl HandleUsageTracker {
         top_users.truncate(REPORTED_USERS_MAX);
         HandleUsage {
             handles: self.counters.open_handles.load(Relaxed),
-            pinned_bytes: self.counters.open_pinned_bytes.load(Relaxed),
-            loaded_bytes: self.counters.open_loaded_bytes.load(Relaxed),
+            pinned_bytes: self.counters.pinned_object_bytes.load(Relaxed),
+            loaded_bytes: self.counters.in_memory_copy_bytes.load(Relaxed),
             loaded_bytes_max: self.limits.one_sided_memory_bytes,
             handles_per_user_max: self.limits.handles_per_user,
             pinned_bytes_per_user_max: self.limits.pinned_bytes_per_user,
@@ -127,7 +127,7 @@ impl HandleUsageTracker {
     /// Reports the usage periodically while any handle is open, and once more after the last one is
     /// closed.
     pub(super) async fn report_usage_loop(self: Arc<Self>, backend: Arc<dyn Backend>) {
-        let Some(admin) = backend.admin_handles() else {
+        let Some(gateway_services) = backend.admin_handles() else {
             return;
         };
         let mut had_handles = false;
@@ -136,12 +136,12 @@ impl HandleUsageTracker {
             let usage = self.usage_snapshot();
             let has_handles = usage.handles > 0;
             if std::mem::replace(&mut had_handles, has_handles) || has_handles {
-                let gateway_name = admin.gateway_name.to_owned();
+                let gateway_name = gateway_services.gateway_name.to_owned();
                 let report = ClusterQuery::ReportHandles {
                     gateway: gateway_name,
                     usage,
                 };
-                if let Err(error) = admin.metadata.cluster_query(report).await {
+                if let Err(error) = gateway_services.metadata.cluster_query(report).await {
                     tracing::debug!(%error, "failed to report object handle usage to the metadata service");
                 }
             }
@@ -161,6 +161,6 @@ impl Drop for HandleCharge {
         }
         let counters = &self.tracker.counters;
         counters.open_handles.fetch_sub(1, Relaxed);
-        counters.open_pinned_bytes.fetch_sub(self.bytes, Relaxed);
+        counters.pinned_object_bytes.fetch_sub(self.bytes, Relaxed);
     }
 }

@@ -79,7 +79,7 @@ impl SessionContext {
             session_context: self,
             session: direct_session,
             request_id: state.id,
-            follow_ups: Mutex::new(follow_ups),
+            grant_receiver: Mutex::new(follow_ups),
             digest_kind: match digester {
                 Digester::Blake3(_) => DigestKind::Blake3,
                 Digester::Crc64(_) | Digester::StoredCrc64(_) => DigestKind::Crc64,
@@ -116,7 +116,7 @@ struct DirectRead<'a> {
     /// Receives the client's grants. The lock is held from sending an `Assign` message until its
     /// grants arrive. Only one `Assign` is therefore outstanding at a time, and grants need not say
     /// which one they respond to.
-    follow_ups: Mutex<&'a mut mpsc::Receiver<FollowUp>>,
+    grant_receiver: Mutex<&'a mut mpsc::Receiver<FollowUp>>,
     digest_kind: DigestKind,
     range_bytes: u64,
     /// The CRC of the whole range, accumulated by `add_to_range_crc`. Valid only once all chunks
@@ -210,16 +210,16 @@ impl DirectRead<'_> {
     /// grant per chunk.
     async fn request_grants(&self, chunks: Vec<Chunk>) -> Result<Vec<ChunkGrant>, Rejection> {
         let chunk_lengths: Vec<u32> = chunks.iter().map(|chunk| chunk.bytes).collect();
-        let mut follow_ups = self.follow_ups.lock().await;
+        let mut grant_receiver = self.grant_receiver.lock().await;
         let request_id = self.request_id;
         self.send(&ToClient::Assign { request_id, chunks }).await?;
         let idle_timeout = self.session_context.server.idle_timeout.scaled();
         let Ok(Some(FollowUp::DirectReadGrants(grants))) =
-            timeout(idle_timeout, follow_ups.recv()).await
+            timeout(idle_timeout, grant_receiver.recv()).await
         else {
             // Close the queue, so that late grants are not mistaken for the response to the next
             // `Assign`.
-            follow_ups.close();
+            grant_receiver.close();
             let message = "The direct read timed out waiting for the client to grant write access to its buffer.";
             return Err(Rejection::new("RequestTimeout", message));
         };

@@ -108,12 +108,12 @@ impl FailureTolerance {
             replica_failures: tolerated_replica_failures,
         };
         for row in rows {
-            let available_disks_per_shard = row.shards().map(|shard_index| {
+            let disks_per_shard_including_lost = row.shards().map(|shard_index| {
                 map.shard_locations(row, shard_index)
                     .filter(is_disk_available)
                     .collect()
             });
-            let disks_per_shard: Vec<Vec<DiskId>> = available_disks_per_shard
+            let disks_per_shard: Vec<Vec<DiskId>> = disks_per_shard_including_lost
                 .filter(|disk_ids: &Vec<DiskId>| !disk_ids.is_empty())
                 .collect();
             upper_bound.node_failures = upper_bound.node_failures.min(tolerated_losses(

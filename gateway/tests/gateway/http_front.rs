@@ -364,7 +364,7 @@ async fn bucket_delete_stops_aborting_uploads_once_one_completes() {
 }
 
 #[tokio::test]
-async fn upload_listing_terminates_for_any_key() {
+async fn upload_listing_does_not_loop_on_highest_unicode_key() {
     let server = start_server_with_bucket().await;
     // To skip the common prefix `a/`, the listing resumes after a synthetic key that should sort
     // after every key with that prefix. The third key here ends in two U+10FFFF characters, so it

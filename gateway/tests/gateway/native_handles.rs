@@ -232,7 +232,7 @@ async fn handles_keep_their_version_until_they_are_closed() {
         "the gateway releases the handles and its in-memory copies",
         || {
             fixture.handle_counter_value(|counters| &counters.open_handles) == 0
-                && fixture.handle_counter_value(|counters| &counters.open_loaded_bytes) == 0
+                && fixture.handle_counter_value(|counters| &counters.in_memory_copy_bytes) == 0
         },
     )
     .await;

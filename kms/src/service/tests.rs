@@ -472,21 +472,21 @@ async fn aws_kms_requests_are_signed_and_errors_classified() {
         *mock_service.received_requests.lock(),
         ["GenerateDataKey", "Decrypt"]
     );
-    let generation_error = async |key_id: &str| {
+    let generate_key_expecting_error = async |key_id: &str| {
         generate_key(&key_manager, &sse_kms_request(key_id, None, false))
             .await
             .unwrap_err()
     };
     assert_eq!(
-        generation_error("disabled").await,
+        generate_key_expecting_error("disabled").await,
         KeyError::Disabled("disabled".into())
     );
     assert!(matches!(
-        generation_error("foreign").await,
+        generate_key_expecting_error("foreign").await,
         KeyError::DeniedByService(_)
     ));
     assert_eq!(
-        generation_error("missing").await,
+        generate_key_expecting_error("missing").await,
         KeyError::NoSuchKey("missing".into())
     );
     assert!(matches!(

@@ -94,7 +94,7 @@ pub(crate) struct RaftGroup {
     last_checkpoint: Mutex<LastCheckpoint>,
     /// Set when the group is about to be removed from this process. While it is set, the group
     /// rejects all messages from peers.
-    is_paused: AtomicBool,
+    is_being_removed: AtomicBool,
 }
 
 impl RaftGroup {
@@ -184,7 +184,7 @@ impl RaftGroup {
             tasks,
             quorum_timeout,
             last_checkpoint: Mutex::default(),
-            is_paused: AtomicBool::new(false),
+            is_being_removed: AtomicBool::new(false),
         })
     }
 
@@ -336,13 +336,14 @@ impl RaftGroup {
             .is_none_or(|left_at_index| has_rejoined(&self.raft, left_at_index))
     }
 
-    pub(crate) fn is_paused(&self) -> bool {
-        self.is_paused.load(Ordering::Acquire)
+    pub(crate) fn is_being_removed(&self) -> bool {
+        self.is_being_removed.load(Ordering::Acquire)
     }
 
     /// Stops or resumes accepting messages from peers.
-    pub(crate) fn set_paused(&self, is_paused: bool) {
-        self.is_paused.store(is_paused, Ordering::Release);
+    pub(crate) fn set_being_removed(&self, is_being_removed: bool) {
+        self.is_being_removed
+            .store(is_being_removed, Ordering::Release);
     }
 
     /// Whether this replica follows the leader identified by `leader_vote`. In openraft, a vote
@@ -375,7 +376,7 @@ impl RaftGroup {
     /// Returns the error that has stopped the group in this process, if any.
     pub(crate) fn fatal_error(&self) -> Option<String> {
         // A paused group is expected to stop.
-        if self.is_paused() {
+        if self.is_being_removed() {
             return None;
         }
         let failure = self.liveness.failure_reason();
@@ -437,7 +438,7 @@ impl RaftGroup {
         last_checkpoint: &mut LastCheckpoint,
         split_retention_index: Option<u64>,
     ) {
-        let (already_purged_index, purge_up_to_index, min_matched_index) = {
+        let (already_purged_index, purge_up_to_index, unarchived_matched_index) = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow();
             let index_or_zero = |id: Option<LogId>| id.map_or(0, |id| id.index);
@@ -468,7 +469,7 @@ impl RaftGroup {
             )
         };
         let purge_up_to_index = purge_up_to_index
-            .min(min_matched_index.unwrap_or(u64::MAX))
+            .min(unarchived_matched_index.unwrap_or(u64::MAX))
             .min(split_retention_index.unwrap_or(u64::MAX));
         if purge_up_to_index > already_purged_index {
             let _ = self.raft.trigger().purge_log(purge_up_to_index).await;

@@ -8,7 +8,7 @@ use super::peer::PeerMapping;
 use super::{ShmLink, UnixStream};
 use crate::handshake::Session;
 use crate::local::LocalEnd;
-use crate::setup::{Role, SETUP_BYTES, Setup, SetupKind};
+use crate::setup::{Role, SETUP_BYTES, SetupKind, SetupMessage};
 use crate::{ClusterKey, ConnectError, Provider};
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
@@ -65,7 +65,7 @@ pub(crate) async fn connect(
     let session = local_end.authenticate_as_initiator(&mut socket).await?;
     let (own_control, wake_event) = (LocalControlBlock::create()?, WakeEvent::new()?);
     let encryption_offer = local_end.payload_encryption_offer();
-    let request = Setup {
+    let request = SetupMessage {
         encryption: encryption_offer,
         ..local_end.build_setup_message(SetupKind::Request, Provider::Shm, private_data)
     };
@@ -108,7 +108,7 @@ pub(crate) async fn accept(
     mut socket: UnixStream,
     setup_fds: SetupFds,
     session: Session,
-    request: Setup,
+    request: SetupMessage,
     private_data: Vec<u8>,
 ) -> Result<Arc<ShmLink>, ConnectError> {
     let encryption_offer = local_end.payload_encryption_offer();
@@ -168,13 +168,13 @@ pub(crate) async fn accept(
 pub(crate) async fn receive_request(
     socket: &UnixStream,
     session_key: &ClusterKey,
-) -> Result<(Setup, SetupFds), ConnectError> {
+) -> Result<(SetupMessage, SetupFds), ConnectError> {
     receive_setup_message(socket, session_key, Role::Initiator).await
 }
 
 pub(crate) async fn send_rejection(
     socket: &UnixStream,
-    rejection: &Setup,
+    rejection: &SetupMessage,
     session_key: &ClusterKey,
 ) -> Result<(), ConnectError> {
     let bytes = rejection
@@ -184,7 +184,7 @@ pub(crate) async fn send_rejection(
 }
 
 fn map_peer_resources(
-    peer_message: &Setup,
+    peer_message: &SetupMessage,
     setup_fds: SetupFds,
 ) -> Result<PeerResources, ConnectError> {
     let Ok([control_fd, pool_fd, event_fd]) = <[OwnedFd; SETUP_FD_COUNT]>::try_from(setup_fds.0)
@@ -236,7 +236,7 @@ async fn receive_setup_message(
     socket: &UnixStream,
     session_key: &ClusterKey,
     sender_role: Role,
-) -> Result<(Setup, SetupFds), ConnectError> {
+) -> Result<(SetupMessage, SetupFds), ConnectError> {
     let mut bytes = [0; SETUP_BYTES];
     let mut received_fds = Vec::new();
     let mut total_received_bytes = 0;
@@ -273,7 +273,7 @@ async fn receive_setup_message(
             ));
         }
     }
-    let setup_message = Setup::decode(&bytes, session_key, sender_role)
+    let setup_message = SetupMessage::decode(&bytes, session_key, sender_role)
         .ok_or(ConnectError::Setup("malformed setup message"))?;
     Ok((setup_message, SetupFds(received_fds)))
 }

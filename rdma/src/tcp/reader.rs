@@ -42,7 +42,7 @@ enum StopReason {
     /// The peer closed the connection cleanly, by sending `Frame::Bye`.
     PeerClosed,
     /// This end has entered the error state.
-    LocalFailure,
+    AlreadyFailed,
     /// The peer rejected one of this end's operations, or sent an invalid response.
     LocalOperationFailed(OperationError),
     /// This end rejected a request from the peer. Holds the request's sequence number and the error
@@ -68,7 +68,7 @@ pub(super) async fn run(link: &TcpLink, decryptor: Option<Opener>) {
         StopReason::PeerClosed => {
             link.fail(ConnectionError::PeerClosed, OperationError::Flushed, None);
         }
-        StopReason::LocalFailure => {}
+        StopReason::AlreadyFailed => {}
         StopReason::LocalOperationFailed(error) => {
             link.fail(ConnectionError::Operation(error), error, None);
         }
@@ -371,7 +371,7 @@ impl<'a> Reader<'a> {
                     oldest_operation.sequence_number == sequence && source.bytes == bytes
                 });
             if matching_read.is_none() && send_state.is_failed {
-                return Err(StopReason::LocalFailure);
+                return Err(StopReason::AlreadyFailed);
             }
             matching_read
         };
@@ -470,7 +470,7 @@ impl<'a> Reader<'a> {
         tokio::pin!(revocation_notified);
         revocation_notified.as_mut().enable();
         if self.link.queue_pair.error().is_some() {
-            return Err(StopReason::LocalFailure);
+            return Err(StopReason::AlreadyFailed);
         }
         if let Some((sequence, incoming_write)) = incoming_write
             && !incoming_write.is_permitted()

@@ -5,7 +5,7 @@ use super::{TcpLink, configure_socket};
 use crate::config::PRIVATE_DATA_BYTES_MAX;
 use crate::handshake::{Session, accept_session};
 use crate::local::LocalEnd;
-use crate::setup::{Role, SETUP_BYTES, Setup, SetupKind};
+use crate::setup::{Role, SETUP_BYTES, SetupKind, SetupMessage};
 use crate::wire::stream::StreamCiphers;
 use crate::wire::{ConnectionEncryption, EncryptionOffer};
 use crate::{ClusterKey, ConnectError, Provider};
@@ -23,7 +23,7 @@ pub(crate) async fn connect(
     configure_socket(&stream)?;
     let session = local_end.authenticate_as_initiator(&mut stream).await?;
     let local_encryption_offer = EncryptionOffer::for_stream(&stream, local_end.config.encryption)?;
-    let request = Setup {
+    let request = SetupMessage {
         encryption: local_encryption_offer,
         ..local_end.build_setup_message(SetupKind::Request, Provider::Tcp, private_data)
     };
@@ -60,7 +60,7 @@ pub(crate) async fn authenticate_and_read_request(
     local_end: &LocalEnd,
     mut stream: TcpStream,
     cluster_key: &ClusterKey,
-) -> Result<(Session, Setup, PendingConnection), ConnectError> {
+) -> Result<(Session, SetupMessage, PendingConnection), ConnectError> {
     configure_socket(&stream)?;
     let session = accept_session(&mut stream, cluster_key, b"fabric").await?;
     let request = read_setup_message(&mut stream, &session.key, Role::Initiator).await?;
@@ -92,7 +92,7 @@ impl PendingConnection {
         mut self,
         local_end: &LocalEnd,
         session: Session,
-        request: Setup,
+        request: SetupMessage,
         private_data: Vec<u8>,
     ) -> Result<Arc<TcpLink>, ConnectError> {
         debug_assert!(private_data.len() <= PRIVATE_DATA_BYTES_MAX);
@@ -115,7 +115,7 @@ impl PendingConnection {
 
     pub(crate) async fn reject(
         mut self,
-        rejection: &Setup,
+        rejection: &SetupMessage,
         session_key: &ClusterKey,
     ) -> Result<(), ConnectError> {
         write_setup_response(&mut self.stream, rejection, session_key).await
@@ -145,7 +145,7 @@ fn start_link(
 /// Sends the accepting end's setup message: an accept or a reject.
 async fn write_setup_response(
     stream: &mut TcpStream,
-    response: &Setup,
+    response: &SetupMessage,
     session_key: &ClusterKey,
 ) -> Result<(), ConnectError> {
     let bytes = response
@@ -158,9 +158,9 @@ async fn read_setup_message(
     stream: &mut TcpStream,
     session_key: &ClusterKey,
     sender_role: Role,
-) -> Result<Setup, ConnectError> {
+) -> Result<SetupMessage, ConnectError> {
     let mut bytes = [0; SETUP_BYTES];
     stream.read_exact(&mut bytes).await?;
-    Setup::decode(&bytes, session_key, sender_role)
+    SetupMessage::decode(&bytes, session_key, sender_role)
         .ok_or(ConnectError::Setup("malformed setup message"))
 }

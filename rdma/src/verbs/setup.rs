@@ -3,7 +3,7 @@
 //! 1. The connection manager (CM) connects a queue pair. Each end announces its initial
 //!    flow-control credits in a `Greeting`.
 //! 2. The two ends authenticate each other with the cluster key, over the new queue pair.
-//! 3. They exchange `Setup` messages, which negotiate encryption and carry the application's
+//! 3. They exchange `SetupMessage`s, which negotiate encryption and carry the application's
 //!    private data.
 
 use super::cm::{CmEndpoint, CmEvent};
@@ -15,7 +15,7 @@ use super::queue_pair::{COMPLETIONS_MAX, DeviceQueuePair};
 use super::stream::MessageStream;
 use crate::handshake::{Session, accept_session};
 use crate::local::LocalEnd;
-use crate::setup::{Role, SETUP_BYTES, Setup, SetupKind};
+use crate::setup::{Role, SETUP_BYTES, SetupKind, SetupMessage};
 use crate::wire::ConnectionEncryption;
 use crate::{ClusterKey, ConnectError, ConnectionError, OperationError, Provider};
 use std::io;
@@ -45,7 +45,7 @@ impl PendingConnection {
         }
     }
 
-    /// Completes the setup. Call this after the peer's `Setup` message has arrived.
+    /// Completes the setup. Call this after the peer's `SetupMessage` has arrived.
     fn into_established_link(
         mut self,
         peer_private_data: Vec<u8>,
@@ -132,7 +132,7 @@ pub(crate) async fn connect(
         .authenticate_as_initiator(&mut pending_connection.stream)
         .await?;
     let encryption_offer = local_end.payload_encryption_offer();
-    let setup_request = Setup {
+    let setup_request = SetupMessage {
         encryption: encryption_offer,
         ..local_end.build_setup_message(SetupKind::Request, Provider::Verbs, private_data)
     };
@@ -272,7 +272,7 @@ pub(crate) async fn accept_and_authenticate(
     devices: &DeviceSet,
     connect_request: ConnectRequest,
     cluster_key: &ClusterKey,
-) -> Result<(Session, Setup, PendingConnection), ConnectError> {
+) -> Result<(Session, SetupMessage, PendingConnection), ConnectError> {
     let ConnectRequest {
         cm_endpoint,
         peer_greeting,
@@ -312,7 +312,7 @@ pub(crate) async fn accept_setup_request(
     local_end: &LocalEnd,
     mut pending_connection: PendingConnection,
     authenticated_session: Session,
-    setup_request: Setup,
+    setup_request: SetupMessage,
     private_data: Vec<u8>,
 ) -> Result<Arc<VerbsLink>, ConnectError> {
     let encryption_offer = local_end.payload_encryption_offer();
@@ -346,10 +346,10 @@ pub(crate) async fn accept_setup_request(
     pending_connection.into_established_link(setup_request.private_data, encryption_state)
 }
 
-/// Sends the acceptor's `Setup` response.
+/// Sends the acceptor's `SetupMessage` response.
 pub(crate) async fn write_setup_response(
     pending_connection: &mut PendingConnection,
-    setup_response: &Setup,
+    setup_response: &SetupMessage,
     session_key: &ClusterKey,
 ) -> Result<(), ConnectError> {
     let bytes = setup_response
@@ -362,10 +362,10 @@ async fn read_setup_message(
     pending_connection: &mut PendingConnection,
     session_key: &ClusterKey,
     peer_role: Role,
-) -> Result<Setup, ConnectError> {
+) -> Result<SetupMessage, ConnectError> {
     let mut bytes = [0; SETUP_BYTES];
     pending_connection.stream.read_exact(&mut bytes).await?;
-    Setup::decode(&bytes, session_key, peer_role).ok_or(ConnectError::Setup(
+    SetupMessage::decode(&bytes, session_key, peer_role).ok_or(ConnectError::Setup(
         "the peer sent a malformed RDMA setup message",
     ))
 }

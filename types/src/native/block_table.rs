@@ -75,7 +75,7 @@ fn blake3_entry(seed: u64, block_index: usize, block: &[u8]) -> [u8; BLAKE3_ENTR
 pub struct BlockChecksumTable<B> {
     pub kind: BlockChecksumKind,
     pub seed: u64,
-    pub size: usize,
+    pub object_bytes: usize,
     pub entries: B,
 }
 
@@ -103,7 +103,10 @@ impl<B: AsRef<[u8]>> BlockChecksumTable<B> {
     /// Extends a byte range within the object to block boundaries.
     pub fn align_to_blocks(&self, range: Range<usize>) -> Range<usize> {
         let block_bytes = self.kind.block_bytes();
-        let end = range.end.next_multiple_of(block_bytes).min(self.size);
+        let end = range
+            .end
+            .next_multiple_of(block_bytes)
+            .min(self.object_bytes);
         range.start / block_bytes * block_bytes..end
     }
 
@@ -162,16 +165,16 @@ mod tests {
         ) {
             let mut entries = vec![0; kind.table_bytes(data.len())];
             kind.fill_table(seed, &data, &mut entries);
-            let table = BlockChecksumTable { kind, seed, size: data.len(), entries };
+            let table = BlockChecksumTable { kind, seed, object_bytes: data.len(), entries };
             let (first, second) = (random_indexes[0].index(data.len()), random_indexes[1].index(data.len()));
-            let blocks = table.align_to_blocks(first.min(second)..first.max(second) + 1);
-            let mut received_bytes = data[blocks.clone()].to_vec();
-            prop_assert!(table.verify(blocks.start, &received_bytes));
+            let aligned_byte_range = table.align_to_blocks(first.min(second)..first.max(second) + 1);
+            let mut received_bytes = data[aligned_byte_range.clone()].to_vec();
+            prop_assert!(table.verify(aligned_byte_range.start, &received_bytes));
 
-            let other_seed_table = BlockChecksumTable { seed: !seed, entries: &table.entries, kind, size: data.len() };
-            prop_assert!(!other_seed_table.verify(blocks.start, &received_bytes));
-            received_bytes[random_indexes[2].index(blocks.len())] ^= 1;
-            prop_assert!(!table.verify(blocks.start, &received_bytes));
+            let other_seed_table = BlockChecksumTable { seed: !seed, entries: &table.entries, kind, object_bytes: data.len() };
+            prop_assert!(!other_seed_table.verify(aligned_byte_range.start, &received_bytes));
+            received_bytes[random_indexes[2].index(aligned_byte_range.len())] ^= 1;
+            prop_assert!(!table.verify(aligned_byte_range.start, &received_bytes));
         }
     }
 }

@@ -229,8 +229,8 @@ mod tests {
             MetricsOperation::Other,
             MetricsOperation::Iam,
         ] {
-            let mut times = HistogramSnapshot::default();
-            times.counts[0] = 3;
+            let mut latency_histogram = HistogramSnapshot::default();
+            latency_histogram.counts[0] = 3;
             let (operation, status) = (operation.name(), "4xx".to_owned());
             metrics.flows.push(RequestTraffic {
                 operation: operation.clone(),
@@ -240,7 +240,7 @@ mod tests {
             metrics.requests.push(RequestLatency {
                 operation,
                 status,
-                times,
+                times: latency_histogram,
                 ..RequestLatency::default()
             });
         }

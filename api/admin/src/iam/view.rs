@@ -189,11 +189,11 @@ impl<'a> CallContext<'a> {
                 existing_role.map_or_else(|| build_arn("role", name), Document::arn)
             }
             ResourceKind::Policy => {
-                let arn = self.existing_resource_arn("PolicyArn");
+                let arn = self.arn_parameter_unless_creating("PolicyArn");
                 arn.unwrap_or_else(|| build_arn("policy", self.optional_parameter("PolicyName")))
             }
             ResourceKind::OidcProvider => {
-                let arn = self.existing_resource_arn("OpenIDConnectProviderArn");
+                let arn = self.arn_parameter_unless_creating("OpenIDConnectProviderArn");
                 let name = self
                     .optional_parameter("Url")
                     .and_then(|url| url.split_once("://"))
@@ -233,13 +233,13 @@ impl<'a> CallContext<'a> {
             }
             ResourceKind::Policy => {
                 let policy = directory
-                    .managed_policy(&self.existing_resource_arn("PolicyArn")?)
+                    .managed_policy(&self.arn_parameter_unless_creating("PolicyArn")?)
                     .ok()?;
                 Some((policy.arn(), &policy.entity.tags))
             }
             ResourceKind::OidcProvider => {
                 let provider = directory
-                    .provider(&self.existing_resource_arn("OpenIDConnectProviderArn")?)
+                    .provider(&self.arn_parameter_unless_creating("OpenIDConnectProviderArn")?)
                     .ok()?;
                 Some((provider.arn(), &provider.tags))
             }
@@ -248,7 +248,7 @@ impl<'a> CallContext<'a> {
 
     /// Returns the value of the ARN parameter `parameter_name`. Returns `None` if the call creates
     /// the resource, because a new resource has no ARN yet.
-    fn existing_resource_arn(&self, parameter_name: &str) -> Option<String> {
+    fn arn_parameter_unless_creating(&self, parameter_name: &str) -> Option<String> {
         let is_create = matches!(
             &*self.call.operation_name,
             "CreatePolicy" | "CreateOpenIDConnectProvider"

@@ -11,10 +11,10 @@ use std::sync::atomic::AtomicU64;
 pub struct HandleCounters {
     pub open_handles: AtomicU64,
     /// Total size of the objects that open handles refer to.
-    pub open_pinned_bytes: AtomicU64,
+    pub pinned_object_bytes: AtomicU64,
     /// Gateway memory currently used by in-memory object copies.
-    pub open_loaded_bytes: AtomicU64,
-    pub opened_handles: AtomicU64,
+    pub in_memory_copy_bytes: AtomicU64,
+    pub handles_opened_total: AtomicU64,
     /// Requests to open a handle that were rejected because they exceeded the user's limits.
     pub rejected_opens: AtomicU64,
     /// Handles that were closed because their user lost permission to read the object.
@@ -30,9 +30,9 @@ impl HandleCounters {
     pub(super) fn named_values(&self) -> [(&'static str, &AtomicU64); 9] {
         [
             ("open_handles", &self.open_handles),
-            ("open_pinned_bytes", &self.open_pinned_bytes),
-            ("open_loaded_bytes", &self.open_loaded_bytes),
-            ("handles_opened", &self.opened_handles),
+            ("open_pinned_bytes", &self.pinned_object_bytes),
+            ("open_loaded_bytes", &self.in_memory_copy_bytes),
+            ("handles_opened", &self.handles_opened_total),
             ("handles_rejected", &self.rejected_opens),
             ("handles_revoked", &self.revoked_handles),
             ("copies_loaded", &self.loaded_copies),

@@ -30,7 +30,7 @@ static ZEROS: [u8; 64 << 10] = [0; _];
 impl SessionContext {
     pub(crate) async fn get_many(
         &self,
-        batch_access: &AccessRequest,
+        batch_access_request: &AccessRequest,
         version_selector: VersionSelector<'_>,
         item_count: u32,
         destination: Option<Remote>,
@@ -44,7 +44,8 @@ impl SessionContext {
         let items = self
             .receive_items(batch_state, item_count, extract_items)
             .await?;
-        let (mut item_state, reads) = self.prepare_reads(batch_access, batch_state, &items)?;
+        let (mut item_state, reads) =
+            self.prepare_reads(batch_access_request, batch_state, &items)?;
         let backend = &*self.server.backend;
         let mut open_results =
             batch::open_many(backend, &reads, batch_state.customer_key.as_ref()).await;
@@ -113,12 +114,12 @@ impl SessionContext {
     /// reuses to record each item's audit entry and metrics.
     fn prepare_reads(
         &self,
-        batch_access: &AccessRequest,
+        batch_access_request: &AccessRequest,
         batch_state: &RequestState,
         items: &[ReadItem],
     ) -> Result<(RequestState, Vec<Result<BatchRead, Rejection>>), Rejection> {
         let template_request = Request {
-            bucket: batch_access.bucket().to_string(),
+            bucket: batch_access_request.bucket().to_string(),
             key: String::new(),
             expected_owner: None,
             operation: Operation::Get {
@@ -127,7 +128,7 @@ impl SessionContext {
             },
         };
         let (item_state, access) =
-            self.start_item((batch_access, batch_state), 0, &template_request);
+            self.start_item((batch_access_request, batch_state), 0, &template_request);
         let (version_selector, headers) = (VersionSelector::None, Headers::default());
         let access =
             access_request_for_operation(&access?, "GetObject", None, version_selector, &headers);

@@ -78,7 +78,7 @@ impl SessionContext {
     /// the reason why the item is rejected.
     fn start_item(
         &self,
-        (batch_access, batch_state): (&AccessRequest, &RequestState),
+        (batch_access_request, batch_state): (&AccessRequest, &RequestState),
         item_index: usize,
         request: &Request,
     ) -> (RequestState, Result<AccessRequest, Rejection>) {
@@ -87,8 +87,11 @@ impl SessionContext {
         let result = self.start_request(&mut item_state, request);
         item_state.audit.item_index = item_index;
         let request_context = item_state.audit.request_context.as_ref();
-        let access_result =
-            result.map(|()| batch_access.clone().with_request_context(request_context));
+        let access_result = result.map(|()| {
+            batch_access_request
+                .clone()
+                .with_request_context(request_context)
+        });
         (item_state, access_result)
     }
 

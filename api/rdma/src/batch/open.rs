@@ -17,7 +17,7 @@ use tenfour_types::native::{Operation, Range, Read, Refusal, Request, Response, 
 impl SessionContext {
     pub(crate) async fn open_many(
         &self,
-        batch_access: &AccessRequest,
+        batch_access_request: &AccessRequest,
         item_count: u32,
         batch_state: &mut RequestState,
     ) -> Result<Response, Rejection> {
@@ -36,7 +36,7 @@ impl SessionContext {
         let (mut item_states, mut reads) = (Vec::new(), Vec::new());
         for (item_index, item) in items.into_iter().enumerate() {
             let (item_state, read) =
-                self.prepare_open((batch_access, batch_state), item_index, item);
+                self.prepare_open((batch_access_request, batch_state), item_index, item);
             item_states.push(item_state);
             reads.push(read);
         }
@@ -75,18 +75,18 @@ impl SessionContext {
 
     fn prepare_open(
         &self,
-        (batch_access, batch_state): (&AccessRequest, &RequestState),
+        (batch_access_request, batch_state): (&AccessRequest, &RequestState),
         item_index: usize,
         item: ReadItem,
     ) -> (RequestState, Result<BatchRead, Rejection>) {
         let request = Request {
-            bucket: VersionSelector::Open(None).append_to(batch_access.bucket().as_str()),
+            bucket: VersionSelector::Open(None).append_to(batch_access_request.bucket().as_str()),
             key: truncate_oversized_key(&item.key).to_owned(),
             expected_owner: None,
             operation: Operation::Head(Read::default()),
         };
         let (item_state, access_result) =
-            self.start_item((batch_access, batch_state), item_index, &request);
+            self.start_item((batch_access_request, batch_state), item_index, &request);
         let read = access_result.and_then(|access| {
             let (key, version_selector, headers) =
                 (&request.key, VersionSelector::None, Headers::default());

@@ -22,7 +22,7 @@ use tenfour_types::native::{
 impl SessionContext {
     pub(crate) async fn put_many(
         &self,
-        batch_access: &AccessRequest,
+        batch_access_request: &AccessRequest,
         version_selector: VersionSelector<'_>,
         item_count: u32,
         batch_state: &mut RequestState,
@@ -57,7 +57,7 @@ impl SessionContext {
             let end = offset + item.content.size as usize;
             let body = bodies.slice(offset..end);
             put_futures.push(Box::pin(self.put_item(
-                (batch_access, batch_state),
+                (batch_access_request, batch_state),
                 item_index,
                 item,
                 body,
@@ -112,13 +112,13 @@ impl SessionContext {
 
     async fn put_item(
         &self,
-        (batch_access, batch_state): (&AccessRequest, &RequestState),
+        (batch_access_request, batch_state): (&AccessRequest, &RequestState),
         item_index: usize,
         item: WriteItem,
         body: Option<Frozen>,
     ) -> (RequestState, Result<Response, Rejection>) {
         let request = Request {
-            bucket: batch_access.bucket().to_string(),
+            bucket: batch_access_request.bucket().to_string(),
             key: truncate_oversized_key(&item.key).to_owned(),
             expected_owner: None,
             operation: Operation::Put {
@@ -128,7 +128,7 @@ impl SessionContext {
             },
         };
         let (mut item_state, access_result) =
-            self.start_item((batch_access, batch_state), item_index, &request);
+            self.start_item((batch_access_request, batch_state), item_index, &request);
         (item_state.item_body, item_state.customer_key) = (body, batch_state.customer_key.clone());
         let result = match access_result {
             Ok(access) => {

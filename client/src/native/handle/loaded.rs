@@ -126,7 +126,7 @@ impl LoadedCopy {
             checksum_table: BlockChecksumTable {
                 kind,
                 seed,
-                size: object_size,
+                object_bytes: object_size,
                 entries: table_entries,
             },
             access_path,

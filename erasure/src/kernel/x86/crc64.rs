@@ -87,11 +87,11 @@ pub(in crate::kernel) unsafe fn reduce_to_crc(folded_state: __m128i) -> u64 {
     // SAFETY: the caller guarantees PCLMULQDQ, and every x86-64 processor has SSE2.
     unsafe {
         let [first_half, second_half] = split_halves(folded_state);
-        let [overflow_terms, low_terms] = carryless_multiply(
+        let [product_high_terms, low_terms] = carryless_multiply(
             first_half,
             const { multiply_by_x_power(REFLECTED_ONE, 2 * 64 - 1) },
         );
-        let high_terms = overflow_terms ^ second_half;
+        let high_terms = product_high_terms ^ second_half;
         let quotient = high_terms ^ (carryless_multiply(high_terms, BARRETT_QUOTIENT)[0] << 1);
         let [product_low, product_high] = carryless_multiply(quotient, POLYNOMIAL);
         !(low_terms ^ (product_high << 1 | product_low >> 63))

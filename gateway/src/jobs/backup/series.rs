@@ -24,7 +24,7 @@ const INCREMENTS_MAX: usize = 144;
 /// applying the increments.
 const INCREMENTS_SIZE_DIVISOR: u64 = 2;
 /// Minimum total size of the increments before their size triggers a full backup.
-const INCREMENTS_BYTES_MIN: u64 = 64 << 20;
+const FULL_BACKUP_TRIGGER_BYTES_MIN: u64 = 64 << 20;
 /// A throttled full backup is paced to take this long, but never runs slower than
 /// `FULL_BACKUP_RATE_MIN`.
 const FULL_BACKUP_TARGET_DURATION: Duration = Duration::from_hours(3);
@@ -104,7 +104,8 @@ impl SeriesStatus {
             (count + 1, bytes + backup.bytes)
         });
         count >= INCREMENTS_MAX
-            || bytes > (full_backup.bytes / INCREMENTS_SIZE_DIVISOR).max(INCREMENTS_BYTES_MIN)
+            || bytes
+                > (full_backup.bytes / INCREMENTS_SIZE_DIVISOR).max(FULL_BACKUP_TRIGGER_BYTES_MIN)
             || lost_disks
                 .iter()
                 .any(|disk| !full_backup.lost_disks.contains(disk))

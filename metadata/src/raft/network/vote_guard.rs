@@ -28,7 +28,7 @@ use tenfour_types::Scaled;
 
 /// Length of the startup period, in election timeouts. During it, a candidate is denied if its log
 /// is behind that of a polled voter.
-const STARTUP_POLL_ELECTION_TIMEOUTS: u32 = 10;
+const STARTUP_PERIOD_IN_ELECTION_TIMEOUTS: u32 = 10;
 
 /// Denies votes to candidates whose logs are known to be out of date. One per group.
 #[derive(Default)]
@@ -69,7 +69,7 @@ impl VoteGuard {
 }
 
 /// Polls the other voters for their last log ids, from startup until the group has a leader or
-/// `STARTUP_POLL_ELECTION_TIMEOUTS` election timeouts have passed.
+/// `STARTUP_PERIOD_IN_ELECTION_TIMEOUTS` election timeouts have passed.
 ///
 /// Never returns, because the exit of any of a group's tasks counts as a failure of the group.
 pub(in crate::raft) async fn poll_peer_logs(
@@ -80,7 +80,7 @@ pub(in crate::raft) async fn poll_peer_logs(
 ) {
     let (vote_guard, poll_interval) = (&network.vote_guard, timing.heartbeat_interval.scaled());
     let deadline =
-        Instant::now() + STARTUP_POLL_ELECTION_TIMEOUTS * timing.election_timeout_max.scaled();
+        Instant::now() + STARTUP_PERIOD_IN_ELECTION_TIMEOUTS * timing.election_timeout_max.scaled();
     while Instant::now() < deadline
         && vote_guard.0.lock().committed_log_id.is_none()
         && network.log.last_committed().is_none()

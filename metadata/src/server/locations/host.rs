@@ -174,11 +174,11 @@ async fn leave_if_not_member(
     {
         return Ok(None);
     }
-    group.set_paused(true);
+    group.set_being_removed(true);
     let departure_index_result = query_departure_index(core, metadata, group.id).await;
     match departure_index_result {
         Ok(Some(_)) => core.groups.mark_departed(group.id.0),
-        _ => group.set_paused(false),
+        _ => group.set_being_removed(false),
     }
     departure_index_result
 }

@@ -253,7 +253,7 @@ impl InboundConnection {
             // Respond without spawning a task, because the leader waits for this confirmation
             // before each batch of linearizable reads.
             FrameKind::ConfirmLeader if is_from_peer => match frame.decode::<Vote>() {
-                _ if raft_group.is_paused() => {
+                _ if raft_group.is_being_removed() => {
                     self.reject(request_id, group_id, "this replica is leaving the metadata group");
                 }
                 Some(leader_vote) => {

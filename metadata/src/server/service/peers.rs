@@ -128,7 +128,7 @@ pub(in crate::server) async fn serve_peer_request(request: &InboundRequest) {
     let Some(group) = request.core.hosted_group(request.frame.group_id) else {
         return;
     };
-    if group.is_paused() {
+    if group.is_being_removed() {
         return request.reject("this replica is leaving the metadata group");
     }
     match request.frame.kind {

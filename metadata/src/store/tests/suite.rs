@@ -195,7 +195,7 @@ mod reopened {
     }
 
     #[tokio::test]
-    async fn conflicting_log_is_discarded_and_appends_resume_after_tables_are_copied() {
+    async fn copied_state_machine_discards_conflicting_log() {
         let last_applied = LogId::new(openraft::CommittedLeaderId::new(2, 1), 15);
         for end_index in [10, 20] {
             let dir = tempfile::tempdir().unwrap();
