@@ -31,11 +31,11 @@ pub enum PrincipalKind {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Principal {
     pub kind: PrincipalKind,
-    /// The principal's ARN, such as `arn:aws:iam::ACCOUNT_ID:user/alice` or
-    /// `arn:aws:sts::ACCOUNT_ID:assumed-role/ROLE/SESSION`. For a web identity, this is the
+    /// The principal's ARN, such as `arn:aws:iam::ACCOUNT:user/alice` or
+    /// `arn:aws:sts::ACCOUNT:assumed-role/ROLE/SESSION`. For a web identity, this is the
     /// identity provider's ARN. Empty for anonymous requesters and for services.
     pub arn: String,
-    /// For a role session, the role's ARN: `arn:aws:iam::ACCOUNT_ID:role/ROLE`.
+    /// For a role session, the role's ARN: `arn:aws:iam::ACCOUNT:role/ROLE`.
     pub role_arn: Option<String>,
     /// For a federated user, the user who created the session with `GetFederationToken`.
     pub issuer: Option<Arc<Principal>>,
@@ -63,7 +63,7 @@ impl Principal {
     }
 
     /// Returns the principal of a web identity token. `provider_arn` has the form
-    /// `arn:aws:iam::ACCOUNT_ID:oidc-provider/HOST/PATH`.
+    /// `arn:aws:iam::ACCOUNT:oidc-provider/HOST/PATH`.
     pub fn web_identity(provider_arn: &str, subject: &str) -> Self {
         Self {
             kind: PrincipalKind::WebIdentity,

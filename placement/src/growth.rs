@@ -33,7 +33,7 @@ use tenfour_types::{DiskId, NodeId};
 const CONCURRENT_MOVES_MIN: usize = 256;
 /// The default limit of concurrent moves is the total number of slots divided by this number.
 const CONCURRENT_MOVES_DIVISOR: usize = 32;
-/// `moves_beyond_limit` returns about `max_concurrent / EXTRA_MOVES_DIVISOR` moves.
+/// `moves_beyond_limit` returns about `max_concurrent_moves / EXTRA_MOVES_DIVISOR` moves.
 const EXTRA_MOVES_DIVISOR: usize = 8;
 
 /// The moves still needed to balance the map.

@@ -62,7 +62,7 @@ struct LinkState {
     pending_operations: HashMap<u64, (OperationMemory, ResultSender)>,
     next_request_id: u64,
     /// Number of posted receives. This number plus the length of `received_immediates` is at most
-    /// `RECEIVES_MAX`.
+    /// `OUTSTANDING_RECEIVES_MAX`.
     posted_receive_count: u32,
     received_immediates: VecDeque<ReceivedImmediate>,
     is_connected: bool,
