@@ -220,7 +220,7 @@ fn check_nodes(health: &ClusterHealth) -> Finding {
         }
         (node_ids, ..) => {
             format!(
-                "Of {active_node_count} nodes, {} are not responding ({})",
+                "{} of {active_node_count} nodes are not responding ({})",
                 node_ids.len(),
                 join_with_commas(node_ids)
             )
@@ -656,7 +656,7 @@ mod tests {
                     .into()
             )
         );
-        let expected_summary = "Of 14 nodes, 4 are not responding (n1, n2, n3, n4); the cluster cannot tolerate \
+        let expected_summary = "4 of 14 nodes are not responding (n1, n2, n3, n4); the cluster cannot tolerate \
              another node or disk failure.";
         assert_eq!(
             verdict_with_nodes_down(4),
