@@ -394,7 +394,7 @@ mod tests {
             Severity::Fatal
         );
         assert!(
-            find_by_prefix(&findings, "network adapter mlx5_0 runs at only")
+            find_by_prefix(&findings, "network adapter mlx5_0 (eth1) runs at only")
                 .text
                 .contains("8 of its 16 PCI Express lanes")
         );

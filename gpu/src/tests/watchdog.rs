@@ -272,8 +272,8 @@ fn device_faults_are_invisible_to_callers() {
             Fault::LaunchPanics,
             "the CUDA driver is missing or too old: no cuFoo",
         ),
-        (Fault::WrongBit, "kernel encode returned incorrect data"),
-        (Fault::NoOutput, "kernel encode returned incorrect data"),
+        (Fault::WrongBit, "GPU kernel encode returned incorrect data"),
+        (Fault::NoOutput, "GPU kernel encode returned incorrect data"),
     ];
     let shards = random_stripe(20_480, 7);
     for (fault, expected_message) in faults {

@@ -119,7 +119,7 @@ impl From<&ShardKey> for CopyKey {
     }
 }
 
-/// A verified shard record in memory, with zeroed padding. [`Self::write_stamp`] must be called
+/// A verified shard record in memory, with zeroed padding. `write_stamp` must be called
 /// before the record is written to disk.
 pub struct VerifiedRecord<M> {
     memory: M,
