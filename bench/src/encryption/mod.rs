@@ -194,7 +194,7 @@ async fn connect_transports(
 }
 
 /// Runs the unencrypted load and the encrypted load, and returns their measurements in that order.
-/// Which of them runs first alternates from one round to the next.
+/// The order in which the two loads run alternates from one round to the next.
 async fn run_both_loads(
     [plain_load, encrypted_load]: &mut [BucketLoad; 2],
     operation: Operation,

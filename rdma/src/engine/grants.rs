@@ -141,7 +141,7 @@ enum GrantedMemory {
     Gpu { _keepalive: Option<Keepalive> },
 }
 
-/// Who gets the buffer when the incoming WRITE ends.
+/// The owner that receives the buffer when the incoming WRITE ends.
 enum NextOwner {
     Grant,
     SealCaller(oneshot::Sender<Buffer>),
