@@ -51,7 +51,7 @@ func (client *Client) ReadMany(ctx context.Context, bucket string, items []GetIt
 }
 
 // PutMany stores up to MaxBatchItems objects concurrently, and returns a result for each, in order. A batch is not a transaction: each object is
-// committed by itself, so check each result's Err. Use PutObject if you need the VersionID.
+// committed separately, so check each result's Err. Use PutObject if you need the VersionID.
 func (client *Client) PutMany(ctx context.Context, bucket string, items []PutItem) ([]Result, error) {
 	if err := checkItemCount(len(items)); err != nil {
 		return nil, err

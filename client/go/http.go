@@ -16,22 +16,22 @@ import (
 	"time"
 )
 
-// Client is a client of one cluster, for one user, over HTTP.
+// Client is a client of one cluster, for one user, over HTTP. It is safe for concurrent use.
 type Client struct {
-	base     *url.URL
-	config   Config
-	http     *http.Client
-	places   chan struct{}
-	closed   context.Context
-	close    context.CancelFunc
-	mutex    sync.Mutex
-	answered bool
+	base              *url.URL
+	config            Config
+	http              *http.Client
+	slots             chan struct{}
+	closed            context.Context
+	close             context.CancelFunc
+	mutex             sync.Mutex
+	hasReachedGateway bool
 }
 
-// Buffer is memory that is used again.
+// Buffer is reusable memory. In this build it is an ordinary slice.
 type Buffer struct{ bytes []byte }
 
-func given(value string, variables ...string) string {
+func orEnvironment(value string, variables ...string) string {
 	for _, variable := range variables {
 		if value == "" {
 			value = os.Getenv(variable)
@@ -49,7 +49,7 @@ func or(duration, otherwise time.Duration) time.Duration {
 
 func invalid(text string) error { return &Error{Kind: InvalidArgument, Text: text} }
 
-// NewClient makes a client of Config.HTTP, and looks whether a gateway answers there.
+// NewClient creates a client for Config.HTTP, and checks that a gateway responds there.
 func NewClient(config Config) (*Client, error) {
 	if config.HTTP == "" {
 		return nil, invalid("this build supports only HTTP: set Config.HTTP, or build with cgo and libtenfour for RDMA")
@@ -73,24 +73,24 @@ func NewClient(config Config) (*Client, error) {
 	if config.AccessKey == "" && config.SessionToken == "" {
 		config.SessionToken = os.Getenv("AWS_SESSION_TOKEN")
 	}
-	config.AccessKey = given(config.AccessKey, "AWS_ACCESS_KEY_ID")
-	config.SecretKey = given(config.SecretKey, "AWS_SECRET_ACCESS_KEY")
+	config.AccessKey = orEnvironment(config.AccessKey, "AWS_ACCESS_KEY_ID")
+	config.SecretKey = orEnvironment(config.SecretKey, "AWS_SECRET_ACCESS_KEY")
 	if config.AccessKey == "" || config.SecretKey == "" {
 		return nil, invalid("credentials are required: set AccessKey and SecretKey, or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")
 	}
-	if config.Region = given(config.Region, "AWS_REGION", "AWS_DEFAULT_REGION"); config.Region == "" {
+	if config.Region = orEnvironment(config.Region, "AWS_REGION", "AWS_DEFAULT_REGION"); config.Region == "" {
 		config.Region = "us-east-1"
 	}
 	config.ConnectTimeout = or(config.ConnectTimeout, 10*time.Second)
 	config.AnswerTimeout = or(config.AnswerTimeout, 2*time.Minute)
-	config.Patience = or(config.Patience, time.Minute)
+	config.RetryTimeout = or(config.retryTimeout(), time.Minute)
 	if config.Attempts <= 0 {
 		config.Attempts = 5
 	}
 	if config.Calls <= 0 {
 		config.Calls = 64
 	}
-	client := &Client{base: base, config: config, places: make(chan struct{}, config.Calls)}
+	client := &Client{base: base, config: config, slots: make(chan struct{}, config.Calls)}
 	client.closed, client.close = context.WithCancel(context.Background())
 	client.http = &http.Client{
 		Transport: &http.Transport{
@@ -98,7 +98,7 @@ func NewClient(config Config) (*Client, error) {
 			MaxIdleConnsPerHost: config.Calls,
 			DisableCompression:  true,
 		},
-		// A signature is good for one address.
+		// Do not follow redirects: a signature is valid for only one URL.
 		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
 	}
 	if _, err := client.ListBuckets(context.Background()); err != nil && !errors.Is(err, AccessDenied) {
@@ -108,17 +108,17 @@ func NewClient(config Config) (*Client, error) {
 	return client, nil
 }
 
-// Close cancels calls that run, and ends the connections. Later calls are refused.
+// Close cancels the calls in progress and closes the connections. Later calls fail with Cancelled.
 func (client *Client) Close() error {
 	client.close()
 	client.http.CloseIdleConnections()
 	return nil
 }
 
-// Transport is what carries calls: http.
+// Transport returns the current transport, which is always http in this build.
 func (client *Client) Transport() (string, error) { return "http", nil }
 
-// AllocateBuffer returns new memory that is used again, until it is freed.
+// AllocateBuffer allocates a reusable buffer. Free it after use.
 func (client *Client) AllocateBuffer(size int) (*Buffer, error) {
 	if size < 0 {
 		return nil, invalid("the buffer size must not be negative")
@@ -126,28 +126,28 @@ func (client *Client) AllocateBuffer(size int) (*Buffer, error) {
 	return &Buffer{make([]byte, size)}, nil
 }
 
-// Bytes is the memory. It must not be used after Free.
+// Bytes returns the buffer's memory, which must not be used after Free.
 func (buffer *Buffer) Bytes() []byte { return buffer.bytes }
 
-// Free gives the memory back.
+// Free releases the buffer's memory.
 func (buffer *Buffer) Free() { buffer.bytes = nil }
 
-// request is what a call asks, before it is signed.
+// request is an S3 request before it is signed.
 type request struct {
 	method      string
 	bucket, key string
 	query       url.Values
 	headers     map[string]string
 	body        []byte
-	// changes something, and is not safe to be sent again when its outcome is unknown.
+	// changes is set if the request modifies state, and isUnsafe if it must not be retried after an unknown outcome.
 	changes, isUnsafe bool
-	// isDone tells of the code of a refusal that what was to be done is, after a try whose outcome was unknown.
-	isDone string
-	// bytes that are moved before or with the answer.
+	// successCode is the error code that counts as success after an attempt with an unknown outcome, such as NoSuchKey for a delete.
+	successCode string
+	// bytes is the expected size of the transfer, which extends the timeout.
 	bytes int
 }
 
-// body gives the bytes of a request to the transport, which may go on to read after the call has returned: then there are none.
+// body is a request body that can be revoked, because the HTTP transport may keep reading after the call has returned.
 type body struct {
 	mutex sync.Mutex
 	rest  []byte
@@ -175,7 +175,7 @@ func (body *body) Close() error {
 	return nil
 }
 
-// try makes a request once, and has its answer read. It says whether the request was on its way.
+// try makes one attempt, and passes a successful response to read. wasSent reports whether the request may have taken effect.
 func (client *Client) try(ctx context.Context, request *request, read func(*http.Response) error) (wasSent bool, err error) {
 	deadline := client.config.AnswerTimeout + time.Duration(request.bytes>>18)*time.Second
 	ctx, cancel := context.WithTimeout(ctx, deadline)
@@ -191,7 +191,7 @@ func (client *Client) try(ctx context.Context, request *request, read func(*http
 		return false, err
 	}
 	if len(request.body) > 0 {
-		// The transport asks for it again where a connection that it had kept was closed, and nothing was sent.
+		// The transport calls GetBody again if an idle connection was closed before anything was sent.
 		signed.GetBody = func() (io.ReadCloser, error) {
 			content := &body{rest: request.body}
 			contents = append(contents, content)
@@ -207,11 +207,11 @@ func (client *Client) try(ctx context.Context, request *request, read func(*http
 	}
 	defer response.Body.Close()
 	client.mutex.Lock()
-	client.answered = true
+	client.hasReachedGateway = true
 	client.mutex.Unlock()
 	if response.StatusCode/100 != 2 {
-		refused := refusal(response)
-		return refused.OutcomeUnknown, refused
+		failure := responseError(response)
+		return failure.OutcomeUnknown, failure
 	}
 	return true, read(response)
 }
@@ -220,10 +220,10 @@ func broken(err error) *Error {
 	return &Error{Kind: Unreachable, Text: "the connection to the gateway failed or could not be established: " + err.Error(), Retryable: true}
 }
 
-// do makes a request until it succeeds, fails for good, or has been tried often enough.
+// do retries a request until it succeeds, fails permanently, or runs out of attempts.
 func (client *Client) do(ctx context.Context, request *request, read func(*http.Response) error) error {
-	asked := ctx
-	ctx, cancel := context.WithCancel(asked)
+	callerCtx := ctx
+	ctx, cancel := context.WithCancel(callerCtx)
 	defer cancel()
 	ended := make(chan struct{})
 	defer close(ended)
@@ -235,21 +235,21 @@ func (client *Client) do(ctx context.Context, request *request, read func(*http.
 		}
 	}()
 	cancelled := func(isUnknown bool) error {
-		return &Error{Kind: Cancelled, Text: "the call was cancelled", OutcomeUnknown: isUnknown, cause: asked.Err()}
+		return &Error{Kind: Cancelled, Text: "the call was cancelled", OutcomeUnknown: isUnknown, cause: callerCtx.Err()}
 	}
 	select {
-	case client.places <- struct{}{}:
-		defer func() { <-client.places }()
+	case client.slots <- struct{}{}:
+		defer func() { <-client.slots }()
 	case <-ctx.Done():
 	}
 	if ctx.Err() != nil || client.closed.Err() != nil {
 		return cancelled(false)
 	}
 	client.mutex.Lock()
-	patience := client.config.Patience
-	if !client.answered && patience > client.config.ConnectTimeout {
-		// The address may be wrong.
-		patience = client.config.ConnectTimeout
+	retryTimeout := client.config.RetryTimeout
+	if !client.hasReachedGateway && retryTimeout > client.config.ConnectTimeout {
+		// No gateway has responded yet, so the address may be wrong.
+		retryTimeout = client.config.ConnectTimeout
 	}
 	client.mutex.Unlock()
 	var failingSince time.Time
@@ -267,14 +267,14 @@ func (client *Client) do(ctx context.Context, request *request, read func(*http.
 		if !errors.As(err, &failure) {
 			return err
 		}
-		if isUnknown && request.isDone != "" && failure.Code == request.isDone {
+		if isUnknown && request.successCode != "" && failure.Code == request.successCode {
 			return nil
 		}
 		if failingSince.IsZero() {
 			failingSince = time.Now()
 			left--
-		} else if failure.Kind == Corrupt || time.Since(failingSince) >= patience {
-			// No gateway is away that sends wrong bytes.
+		} else if failure.Kind == Corrupt || time.Since(failingSince) >= retryTimeout {
+			// Corrupt data does not suggest a restarting gateway, so it always counts as an attempt.
 			left--
 		}
 		isUnknown = isUnknown || unknownNow && failure.Retryable

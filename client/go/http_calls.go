@@ -16,8 +16,8 @@ import (
 	"sync"
 )
 
-// named checks names that a path could not tell from others.
-func named(bucket, key string) error {
+// checkNames rejects bucket names and keys that would make the request path ambiguous or invalid.
+func checkNames(bucket, key string) error {
 	if bucket == "" || strings.Contains(bucket, "/") {
 		return &Error{Kind: InvalidRequest, Code: "InvalidBucketName", Text: "InvalidBucketName: invalid bucket name " + strconv.Quote(bucket)}
 	}
@@ -34,7 +34,7 @@ func tag(etag string) string {
 	return `"` + strings.Trim(etag, `"`) + `"`
 }
 
-// precondition says it in headers, and whether a change that has it can be sent again.
+// precondition adds the conditional headers, and reports whether the request is unsafe to retry after an unknown outcome.
 func precondition(headers map[string]string, ifMatch string, onlyIfAbsent bool) (isUnsafe bool, err error) {
 	switch {
 	case ifMatch != "" && onlyIfAbsent:
@@ -53,15 +53,15 @@ func stored(response *http.Response, size int) *Object {
 	return object
 }
 
-// tagged refuses an answer without the ETag of what was stored. It is not S3's, so nobody knows what became of the bytes.
-func tagged(etag string) error {
+// requireETag rejects a response without an ETag. It did not come from a gateway, so the outcome of the write is unknown.
+func requireETag(etag string) error {
 	if strings.Trim(etag, `"`) == "" {
 		return broken(errors.New("the response has no ETag, so it did not come from a gateway"))
 	}
 	return nil
 }
 
-// PutObject stores an object of up to 5 GiB. When it returns no error, the object is durable and visible.
+// PutObject stores an object of up to 5 GiB. On success, the object is durable and visible.
 func (client *Client) PutObject(ctx context.Context, bucket, key string, data []byte, options *PutOptions) (*Object, error) {
 	if options == nil {
 		options = &PutOptions{}
@@ -70,7 +70,7 @@ func (client *Client) PutObject(ctx context.Context, bucket, key string, data []
 	for name, value := range options.Headers {
 		request.headers[name] = value
 	}
-	err := named(bucket, key)
+	err := checkNames(bucket, key)
 	if err == nil {
 		request.isUnsafe, err = precondition(request.headers, options.IfMatch, options.OnlyIfAbsent)
 	}
@@ -80,7 +80,7 @@ func (client *Client) PutObject(ctx context.Context, bucket, key string, data []
 	var object *Object
 	err = client.do(ctx, request, func(response *http.Response) error {
 		object = stored(response, len(data))
-		return tagged(object.ETag)
+		return requireETag(object.ETag)
 	})
 	if err != nil {
 		return nil, err
@@ -97,7 +97,7 @@ func reading(method, bucket, key string, options *GetOptions) (*request, error) 
 	}
 	request := &request{method: method, bucket: bucket, key: key, query: url.Values{}, headers: map[string]string{}}
 	if method == "GET" {
-		// Only what is read is compared with it, and who may not use the object's key is refused it.
+		// Request the checksum only for GET: a HEAD has no data to verify, and would need permission to use the object's KMS key.
 		request.headers["x-amz-checksum-mode"] = "ENABLED"
 	}
 	first := "bytes=" + strconv.FormatInt(options.Start, 10) + "-"
@@ -120,10 +120,10 @@ func reading(method, bucket, key string, options *GetOptions) (*request, error) 
 	if options.VersionID != "" {
 		request.query.Set("versionId", options.VersionID)
 	}
-	return request, named(bucket, key)
+	return request, checkNames(bucket, key)
 }
 
-// GetObject reads an object, or a range of it, to the beginning of a slice; Count of what it returns says how many bytes.
+// GetObject reads an object, or a range of it, into the start of into. The result's Count is the number of bytes read.
 func (client *Client) GetObject(ctx context.Context, bucket, key string, into []byte, options *GetOptions) (*Object, error) {
 	return client.get(ctx, bucket, key, options, len(into), func(count int64) ([]byte, error) {
 		if count > int64(len(into)) {
@@ -155,7 +155,7 @@ func (client *Client) get(ctx context.Context, bucket, key string, options *GetO
 		if _, err := io.ReadFull(response.Body, data); err != nil {
 			return broken(err)
 		}
-		if isWrong(response, object, data) {
+		if failsChecksum(response, object, data) {
 			return &Error{Kind: Corrupt, Text: "data was corrupted in transit: checksum mismatch", Retryable: true}
 		}
 		return nil
@@ -166,7 +166,7 @@ func (client *Client) get(ctx context.Context, bucket, key string, options *GetO
 	return object, nil
 }
 
-// HeadObject returns what is known of an object.
+// HeadObject returns an object's metadata.
 func (client *Client) HeadObject(ctx context.Context, bucket, key string, options *GetOptions) (*Object, error) {
 	request, err := reading("HEAD", bucket, key, options)
 	if err != nil {
@@ -180,15 +180,15 @@ func (client *Client) HeadObject(ctx context.Context, bucket, key string, option
 	return object, err
 }
 
-// DeleteObject removes an object; it succeeds when there is none, unless IfMatch wants one.
+// DeleteObject deletes an object. Deleting a missing object succeeds, unless IfMatch is set.
 func (client *Client) DeleteObject(ctx context.Context, bucket, key string, options *DeleteOptions) error {
 	if options == nil {
 		options = &DeleteOptions{}
 	}
-	if err := named(bucket, key); err != nil {
+	if err := checkNames(bucket, key); err != nil {
 		return err
 	}
-	request := &request{method: "DELETE", bucket: bucket, key: key, query: url.Values{}, headers: map[string]string{}, changes: true, isDone: "NoSuchKey"}
+	request := &request{method: "DELETE", bucket: bucket, key: key, query: url.Values{}, headers: map[string]string{}, changes: true, successCode: "NoSuchKey"}
 	var err error
 	if request.isUnsafe, err = precondition(request.headers, options.IfMatch, false); err != nil {
 		return err
@@ -200,9 +200,9 @@ func (client *Client) DeleteObject(ctx context.Context, bucket, key string, opti
 	return client.do(ctx, request, nothing)
 }
 
-// page lists some of what is there, and says where the next page begins.
+// page returns one page of a listing, and the token for the next page.
 func (client *Client) page(ctx context.Context, bucket string, options *ListOptions, token string) ([]Entry, string, error) {
-	if err := named(bucket, "any"); err != nil {
+	if err := checkNames(bucket, "any"); err != nil {
 		return nil, "", err
 	}
 	query := url.Values{"encoding-type": {"url"}, "prefix": {options.Prefix}}
@@ -241,27 +241,27 @@ func (client *Client) page(ctx context.Context, bucket string, options *ListOpti
 	return found, page.NextVersionIdMarker + " " + marker, err
 }
 
-// CreateBucket succeeds when you have it already.
+// CreateBucket creates a bucket. It also succeeds if you already own the bucket.
 func (client *Client) CreateBucket(ctx context.Context, bucket string) error {
-	if err := named(bucket, "any"); err != nil {
+	if err := checkNames(bucket, "any"); err != nil {
 		return err
 	}
-	err := client.do(ctx, &request{method: "PUT", bucket: bucket, changes: true, isDone: "BucketAlreadyOwnedByYou"}, nothing)
+	err := client.do(ctx, &request{method: "PUT", bucket: bucket, changes: true, successCode: "BucketAlreadyOwnedByYou"}, nothing)
 	if failure, isFailure := err.(*Error); isFailure && failure.Code == "BucketAlreadyOwnedByYou" {
 		return nil
 	}
 	return err
 }
 
-// DeleteBucket removes an empty bucket.
+// DeleteBucket deletes an empty bucket.
 func (client *Client) DeleteBucket(ctx context.Context, bucket string) error {
-	if err := named(bucket, "any"); err != nil {
+	if err := checkNames(bucket, "any"); err != nil {
 		return err
 	}
-	return client.do(ctx, &request{method: "DELETE", bucket: bucket, changes: true, isUnsafe: true, isDone: "NoSuchBucket"}, nothing)
+	return client.do(ctx, &request{method: "DELETE", bucket: bucket, changes: true, isUnsafe: true, successCode: "NoSuchBucket"}, nothing)
 }
 
-// ListBuckets returns the buckets that you see; Modified is when each was created.
+// ListBuckets returns the buckets that are visible to the user. Each entry's Modified is the bucket's creation time.
 func (client *Client) ListBuckets(ctx context.Context) ([]Entry, error) {
 	var buckets struct {
 		Buckets []struct{ Name, CreationDate string } `xml:"Buckets>Bucket"`
@@ -276,7 +276,7 @@ func (client *Client) ListBuckets(ctx context.Context) ([]Entry, error) {
 	return found, nil
 }
 
-// Upload is an object on its way in parts. They take space until it is completed or aborted.
+// Upload is a multipart upload. Its parts use storage until it is completed or aborted.
 type Upload struct {
 	client          *Client
 	bucket, key, id string
@@ -296,12 +296,12 @@ func (upload *Upload) request(method string) *request {
 	return &request{method: method, bucket: upload.bucket, key: upload.key, query: url.Values{"uploadId": {upload.id}}, headers: map[string]string{}, changes: true}
 }
 
-// NewUpload begins an object of any size. Complete or abort it; Close lets go of it.
+// NewUpload starts a multipart upload. Call Complete or Abort, and then Close.
 func (client *Client) NewUpload(ctx context.Context, bucket, key string, options *PutOptions) (*Upload, error) {
 	if options == nil {
 		options = &PutOptions{}
 	}
-	if err := named(bucket, key); err != nil {
+	if err := checkNames(bucket, key); err != nil {
 		return nil, err
 	}
 	var created struct{ UploadId string }
@@ -314,14 +314,14 @@ func (client *Client) NewUpload(ctx context.Context, bucket, key string, options
 	}, nil
 }
 
-// Part sends a part, 1 to 10,000, in any order and from any goroutines. All but the last have 5 MiB to 5 GiB.
+// Part uploads part number (1 to 10,000). Parts may be uploaded concurrently and in any order. Every part but the last must have 5 MiB to 5 GiB.
 func (upload *Upload) Part(ctx context.Context, number int, data []byte) error {
 	request := upload.request("PUT")
 	request.query.Set("partNumber", strconv.Itoa(number))
 	request.body, request.bytes = data, len(data)
 	return upload.client.do(ctx, request, func(response *http.Response) error {
 		etag := response.Header.Get("ETag")
-		if err := tagged(etag); err != nil {
+		if err := requireETag(etag); err != nil {
 			return err
 		}
 		upload.mutex.Lock()
@@ -331,7 +331,7 @@ func (upload *Upload) Part(ctx context.Context, number int, data []byte) error {
 	})
 }
 
-// Complete makes the parts that were sent the object.
+// Complete assembles the uploaded parts into the object.
 func (upload *Upload) Complete(ctx context.Context) (*Object, error) {
 	var whole struct {
 		XMLName xml.Name `xml:"CompleteMultipartUpload"`
@@ -355,33 +355,33 @@ func (upload *Upload) Complete(ctx context.Context) (*Object, error) {
 	request.body, _ = xml.Marshal(whole)
 	var object *Object
 	err := upload.client.do(ctx, request, func(response *http.Response) error {
-		// What takes long is answered with a success, and its error stands in the body.
-		var said struct{ Code, Message, ETag string }
-		if err := read(&said)(response); err != nil {
+		// A slow completion responds with status 200 first, so an error may be in the body.
+		var parsed struct{ Code, Message, ETag string }
+		if err := read(&parsed)(response); err != nil {
 			return err
 		}
-		if said.Code != "" {
-			return told{said.Code, said.Message}.failure()
+		if parsed.Code != "" {
+			return errorBody{parsed.Code, parsed.Message}.failure()
 		}
-		if err := tagged(said.ETag); err != nil {
+		if err := requireETag(parsed.ETag); err != nil {
 			return err
 		}
 		object = stored(response, size)
-		object.ETag = strings.Trim(said.ETag, `"`)
+		object.ETag = strings.Trim(parsed.ETag, `"`)
 		return nil
 	})
 	return object, err
 }
 
-// Abort lets the parts go.
+// Abort cancels the upload and deletes its parts.
 func (upload *Upload) Abort(ctx context.Context) error {
 	request := upload.request("DELETE")
-	request.isDone = "NoSuchUpload"
+	request.successCode = "NoSuchUpload"
 	return upload.client.do(ctx, request, nothing)
 }
 
-// ID is what any S3 client can abort it by.
+// ID returns the upload id, with which any S3 client can abort the upload.
 func (upload *Upload) ID() string { return upload.id }
 
-// Close lets go of the upload, and neither completes nor aborts it.
+// Close releases the upload's local resources. It does not complete or abort the upload.
 func (upload *Upload) Close() {}

@@ -14,7 +14,7 @@ import (
 	"time"
 )
 
-// escape writes all but unreserved characters as percent signs and digits, as signatures want it.
+// escape percent-encodes all but the unreserved characters, as SigV4 requires.
 func escape(text string, keepSlash bool) string {
 	var escaped strings.Builder
 	for _, next := range []byte(text) {
@@ -34,7 +34,7 @@ func mac(key []byte, text string) []byte {
 	return hash.Sum(nil)
 }
 
-// sign makes a request with SigV4 over all of it, the bytes included. Nothing cleans its path: dots in a key are part of its name.
+// sign builds an HTTP request with a SigV4 signature that covers the body. The path is not normalized, because dot segments are part of a key.
 func (client *Client) sign(ctx context.Context, request *request) (*http.Request, error) {
 	path := client.base.Path + "/" + request.bucket
 	if request.key != "" {
@@ -91,8 +91,8 @@ func (client *Client) sign(ctx context.Context, request *request) (*http.Request
 	for _, part := range strings.Split(scope, "/") {
 		key = mac(key, part)
 	}
-	asked := sha256.Sum256([]byte(canonical))
-	signature := mac(key, "AWS4-HMAC-SHA256\n"+headers["x-amz-date"]+"\n"+scope+"\n"+hex.EncodeToString(asked[:]))
+	canonicalHash := sha256.Sum256([]byte(canonical))
+	signature := mac(key, "AWS4-HMAC-SHA256\n"+headers["x-amz-date"]+"\n"+scope+"\n"+hex.EncodeToString(canonicalHash[:]))
 	signed.Header.Set("Authorization", "AWS4-HMAC-SHA256 Credential="+client.config.AccessKey+"/"+scope+
 		", SignedHeaders="+strings.Join(names, ";")+", Signature="+hex.EncodeToString(signature))
 	return signed, nil

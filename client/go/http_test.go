@@ -13,7 +13,7 @@ import (
 	"time"
 )
 
-func TestHeadersThatCannotBeSentAreRefusedAtOnce(t *testing.T) {
+func TestInvalidHeadersAreRejectedBeforeSending(t *testing.T) {
 	client := &Client{base: &url.URL{Scheme: "http", Host: "127.0.0.1:9000"}}
 	sign := func(name, value string) (*http.Request, error) {
 		return client.sign(context.Background(), &request{method: "PUT", bucket: "b", key: "k", headers: map[string]string{name: value}})
@@ -29,16 +29,16 @@ func TestHeadersThatCannotBeSentAreRefusedAtOnce(t *testing.T) {
 	}
 }
 
-func TestWrongBytesAreAskedForAsOftenAsWasPromised(t *testing.T) {
-	var asked int32
-	server := httptest.NewServer(http.HandlerFunc(func(answer http.ResponseWriter, request *http.Request) {
+func TestCorruptResponsesCountAgainstAttempts(t *testing.T) {
+	var requests int32
+	server := httptest.NewServer(http.HandlerFunc(func(response http.ResponseWriter, request *http.Request) {
 		if request.URL.Path == "/" {
-			io.WriteString(answer, "<ListAllMyBucketsResult/>")
+			io.WriteString(response, "<ListAllMyBucketsResult/>")
 			return
 		}
-		atomic.AddInt32(&asked, 1)
-		answer.Header().Set("x-amz-checksum-crc64nvme", "AAAAAAAAAAA=")
-		io.WriteString(answer, "hello")
+		atomic.AddInt32(&requests, 1)
+		response.Header().Set("x-amz-checksum-crc64nvme", "AAAAAAAAAAA=")
+		io.WriteString(response, "hello")
 	}))
 	defer server.Close()
 	client, err := NewClient(Config{HTTP: server.URL, AccessKey: "a", SecretKey: "s", Attempts: 3, Patience: time.Hour})
@@ -48,22 +48,22 @@ func TestWrongBytesAreAskedForAsOftenAsWasPromised(t *testing.T) {
 	defer cancel()
 	_, err = client.GetObject(ctx, "b", "k", make([]byte, 5), nil)
 	isKind(t, err, Corrupt)
-	if tries := atomic.LoadInt32(&asked); tries != 3 {
+	if tries := atomic.LoadInt32(&requests); tries != 3 {
 		t.Fatalf("%d tries", tries)
 	}
 }
 
-func TestAnAnswerWithoutAnETagLeavesTheOutcomeUnknown(t *testing.T) {
-	server := httptest.NewServer(http.HandlerFunc(func(answer http.ResponseWriter, request *http.Request) {
+func TestAResponseWithoutAnETagLeavesTheOutcomeUnknown(t *testing.T) {
+	server := httptest.NewServer(http.HandlerFunc(func(response http.ResponseWriter, request *http.Request) {
 		switch {
 		case request.URL.Path == "/":
-			io.WriteString(answer, "<ListAllMyBucketsResult/>")
+			io.WriteString(response, "<ListAllMyBucketsResult/>")
 		case request.URL.Query().Has("uploads"):
-			io.WriteString(answer, "<InitiateMultipartUploadResult><UploadId>u</UploadId></InitiateMultipartUploadResult>")
+			io.WriteString(response, "<InitiateMultipartUploadResult><UploadId>u</UploadId></InitiateMultipartUploadResult>")
 		case request.Method == "POST":
-			io.WriteString(answer, "<CompleteMultipartUploadResult/>")
+			io.WriteString(response, "<CompleteMultipartUploadResult/>")
 		case request.URL.Query().Get("partNumber") == "2":
-			answer.Header().Set("ETag", `"e"`)
+			response.Header().Set("ETag", `"e"`)
 		}
 	}))
 	defer server.Close()
@@ -81,4 +81,24 @@ func TestAnAnswerWithoutAnETagLeavesTheOutcomeUnknown(t *testing.T) {
 	must(t, upload.Part(ctx, 2, data))
 	_, err = upload.Complete(ctx)
 	isKind(t, err, OutcomeUnknown)
+}
+
+func TestRetryTimeoutOverridesItsAlias(t *testing.T) {
+	server := httptest.NewServer(http.HandlerFunc(func(response http.ResponseWriter, _ *http.Request) {
+		io.WriteString(response, "<ListAllMyBucketsResult/>")
+	}))
+	defer server.Close()
+	for expected, config := range map[time.Duration]Config{
+		time.Minute: {},
+		time.Hour:   {Patience: time.Hour},
+		time.Second: {Patience: time.Hour, RetryTimeout: time.Second},
+	} {
+		config.HTTP, config.AccessKey, config.SecretKey = server.URL, "a", "s"
+		client, err := NewClient(config)
+		must(t, err)
+		defer client.Close()
+		if client.config.RetryTimeout != expected {
+			t.Errorf("expected %v, got %v", expected, client.config.RetryTimeout)
+		}
+	}
 }

@@ -24,7 +24,7 @@ func (client *Client) open(ctx context.Context, bucket, key string, options *Ope
 	if err != nil {
 		return nil, err
 	}
-	return &Handle{Key: key, Object: shown(C.tenfour_handle_object(source)), client: client, source: source}, nil
+	return &Handle{Key: key, Object: takeObject(C.tenfour_handle_object(source)), client: client, source: source}, nil
 }
 
 func (client *Client) openMany(ctx context.Context, bucket string, keys []string, oneSided bool) ([]OpenResult, error) {

@@ -10,9 +10,9 @@ import (
 	"unsafe"
 )
 
-func entries(told *C.tenfour_listing) []Entry {
-	found := make([]Entry, 0, int(told.count))
-	for _, entry := range unsafe.Slice(told.entries, int(told.count)) {
+func entries(source *C.tenfour_listing) []Entry {
+	found := make([]Entry, 0, int(source.count))
+	for _, entry := range unsafe.Slice(source.entries, int(source.count)) {
 		next := Entry{
 			Key:      C.GoStringN(entry.key, C.int(entry.key_length)),
 			IsPrefix: bool(entry.is_prefix),
@@ -32,22 +32,22 @@ func entries(told *C.tenfour_listing) []Entry {
 	return found
 }
 
-// page lists some of what is there, and says where the next page begins.
+// page returns one page of a listing, and the token for the next page.
 func (client *Client) page(ctx context.Context, bucket string, options *ListOptions, token string) ([]Entry, string, error) {
-	var given arguments
-	defer given.free()
-	named := given.name(bucket)
-	how := C.tenfour_list_options{
+	var args arguments
+	defer args.free()
+	cBucket := args.name(bucket)
+	cOptions := C.tenfour_list_options{
 		struct_size: C.sizeof_tenfour_list_options,
-		prefix:      given.text(options.Prefix),
-		delimiter:   given.text(options.Delimiter),
-		start_after: given.text(options.StartAfter),
-		token:       given.text(token),
+		prefix:      args.text(options.Prefix),
+		delimiter:   args.text(options.Delimiter),
+		start_after: args.text(options.StartAfter),
+		token:       args.text(token),
 		versions:    C.bool(options.Versions),
 	}
 	var listing *C.tenfour_listing
-	err := client.do(ctx, &given, func(call *C.tenfour_call) *C.tenfour_error {
-		return C.tenfour_list_objects(client.c, named, &how, &listing, call)
+	err := client.do(ctx, &args, func(call *C.tenfour_call) *C.tenfour_error {
+		return C.tenfour_list_objects(client.c, cBucket, &cOptions, &listing, call)
 	})
 	if err != nil {
 		return nil, "", err
@@ -60,27 +60,27 @@ func (client *Client) page(ctx context.Context, bucket string, options *ListOpti
 	return entries(listing), next, nil
 }
 
-// CreateBucket succeeds when you have it already.
+// CreateBucket creates a bucket. It also succeeds if you already own the bucket.
 func (client *Client) CreateBucket(ctx context.Context, bucket string) error {
-	var given arguments
-	defer given.free()
-	named := given.name(bucket)
-	return client.do(ctx, &given, func(call *C.tenfour_call) *C.tenfour_error {
-		return C.tenfour_create_bucket(client.c, named, call)
+	var args arguments
+	defer args.free()
+	cBucket := args.name(bucket)
+	return client.do(ctx, &args, func(call *C.tenfour_call) *C.tenfour_error {
+		return C.tenfour_create_bucket(client.c, cBucket, call)
 	})
 }
 
-// DeleteBucket removes an empty bucket.
+// DeleteBucket deletes an empty bucket.
 func (client *Client) DeleteBucket(ctx context.Context, bucket string) error {
-	var given arguments
-	defer given.free()
-	named := given.name(bucket)
-	return client.do(ctx, &given, func(call *C.tenfour_call) *C.tenfour_error {
-		return C.tenfour_delete_bucket(client.c, named, call)
+	var args arguments
+	defer args.free()
+	cBucket := args.name(bucket)
+	return client.do(ctx, &args, func(call *C.tenfour_call) *C.tenfour_error {
+		return C.tenfour_delete_bucket(client.c, cBucket, call)
 	})
 }
 
-// ListBuckets returns the buckets that you see; Modified is when each was created.
+// ListBuckets returns the buckets that are visible to the user. Each entry's Modified is the bucket's creation time.
 func (client *Client) ListBuckets(ctx context.Context) ([]Entry, error) {
 	var listing *C.tenfour_listing
 	err := client.do(ctx, &arguments{}, func(call *C.tenfour_call) *C.tenfour_error {

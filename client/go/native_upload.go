@@ -10,14 +10,14 @@ import (
 	"unsafe"
 )
 
-// NewUpload begins an object of any size. Complete or abort it; Close lets go of it.
+// NewUpload starts a multipart upload. Call Complete or Abort, and then Close.
 func (client *Client) NewUpload(ctx context.Context, bucket, key string, options *PutOptions) (*Upload, error) {
-	var given arguments
-	defer given.free()
+	var args arguments
+	defer args.free()
 	upload := &Upload{client: client}
-	named, in, how := given.name(bucket), given.name(key), given.put(options)
-	err := client.do(ctx, &given, func(call *C.tenfour_call) *C.tenfour_error {
-		return C.tenfour_upload_new(client.c, named, in, how, &upload.c, call)
+	cBucket, cKey, cOptions := args.name(bucket), args.name(key), args.put(options)
+	err := client.do(ctx, &args, func(call *C.tenfour_call) *C.tenfour_error {
+		return C.tenfour_upload_new(client.c, cBucket, cKey, cOptions, &upload.c, call)
 	})
 	if err != nil {
 		return nil, err
@@ -25,7 +25,7 @@ func (client *Client) NewUpload(ctx context.Context, bucket, key string, options
 	return upload, nil
 }
 
-// Part sends a part, 1 to 10,000, in any order and from any goroutines. All but the last have 5 MiB to 5 GiB.
+// Part uploads part number (1 to 10,000). Parts may be uploaded concurrently and in any order. Every part but the last must have 5 MiB to 5 GiB.
 func (upload *Upload) Part(ctx context.Context, number int, data []byte) error {
 	from := start(data)
 	return upload.client.do(ctx, &arguments{}, func(call *C.tenfour_call) *C.tenfour_error {
@@ -33,7 +33,7 @@ func (upload *Upload) Part(ctx context.Context, number int, data []byte) error {
 	})
 }
 
-// Complete makes the parts that were sent the object.
+// Complete assembles the uploaded parts into the object.
 func (upload *Upload) Complete(ctx context.Context) (*Object, error) {
 	var object *C.tenfour_object
 	err := upload.client.do(ctx, &arguments{}, func(call *C.tenfour_call) *C.tenfour_error {
@@ -42,20 +42,20 @@ func (upload *Upload) Complete(ctx context.Context) (*Object, error) {
 	if err != nil {
 		return nil, err
 	}
-	return shown(object), nil
+	return takeObject(object), nil
 }
 
-// Abort lets the parts go.
+// Abort cancels the upload and deletes its parts.
 func (upload *Upload) Abort(ctx context.Context) error {
 	return upload.client.do(ctx, &arguments{}, func(call *C.tenfour_call) *C.tenfour_error {
 		return C.tenfour_upload_abort(upload.c, call)
 	})
 }
 
-// ID is what any S3 client can abort it by.
+// ID returns the upload id, with which any S3 client can abort the upload.
 func (upload *Upload) ID() string { return C.GoString(C.tenfour_upload_id(upload.c)) }
 
-// Close lets go of the upload, and neither completes nor aborts it.
+// Close releases the upload's local resources. It does not complete or abort the upload.
 func (upload *Upload) Close() {
 	C.tenfour_upload_free(upload.c)
 	upload.c = nil

@@ -1,5 +1,5 @@
-// Package tenfour is a client of tenfour, an erasure-coded S3 object store: S3 over RDMA into memory that you own, and over HTTP where there is no
-// RDMA.
+// Package tenfour is a client for tenfour, an erasure-coded S3 object store. It transfers objects over RDMA directly to and from your memory, and
+// falls back to HTTP.
 //
 //	client, err := tenfour.NewClient(tenfour.Config{
 //		Endpoints: []string{"tcp:127.0.0.1:9100"},
@@ -8,11 +8,11 @@
 //	_, err = client.PutObject(ctx, "photos", "hello", []byte("hello"), nil)
 //	data, err := client.ReadObject(ctx, "photos", "hello", nil)
 //
-// It is built over libtenfour, which pkg-config has to find (client/c/install). Without cgo, or with the build tag tenfour_http, it is all Go, and
-// speaks HTTP alone.
+// With cgo, the package wraps libtenfour, which pkg-config must be able to find (see client/c/install). Without cgo, or with the build tag
+// tenfour_http, it is pure Go and supports only HTTP.
 //
-// Calls can be made from any number of goroutines. One whose context ends returns an error that wraps the context's, and returns only when nobody
-// touches its memory any more.
+// A Client is safe for concurrent use. When a call's context ends, the call waits until its memory is no longer accessed, and returns an error that
+// wraps the context's error.
 package tenfour
 
 import (
@@ -22,131 +22,143 @@ import (
 	"time"
 )
 
-// Config says how a client is made. Only an address is needed.
+// Config configures a Client. Only Endpoints or HTTP is required.
 type Config struct {
-	// Endpoints are gateways, tried in this order: "verbs:10.0.0.4:9100", "shm:/run/tenfour/gateway-1.s3", "tcp:10.0.0.4:9100".
+	// Endpoints lists the gateways, which are tried in order: "verbs:10.0.0.4:9100", "shm:/run/tenfour/gateway-1.s3", "tcp:10.0.0.4:9100".
 	Endpoints []string
-	// HTTP is where calls go when no endpoint can be reached within a second, such as "http://10.0.0.4:9000". Without it they never do.
+	// HTTP is the fallback if no endpoint connects within a second, such as "http://10.0.0.4:9000". If it is empty, HTTP is never used.
 	HTTP string
-	// AccessKey and SecretKey are those of AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY when they are not given.
+	// AccessKey and SecretKey default to AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
 	AccessKey, SecretKey string
-	// SessionToken belongs to temporary credentials.
+	// SessionToken is for temporary credentials. It defaults to AWS_SESSION_TOKEN if the access key comes from the environment too.
 	SessionToken string
-	// Region is AWS_REGION, AWS_DEFAULT_REGION or us-east-1 when it is not given.
+	// Region defaults to AWS_REGION, AWS_DEFAULT_REGION or us-east-1.
 	Region string
-	// PoolBytes is memory of the client's own, through which small objects go; 64 MiB by default.
+	// PoolBytes is the size of the client's buffer pool, which is used for small objects. The default is 64 MiB.
 	PoolBytes int
-	// ConnectTimeout is 10 seconds by default.
+	// ConnectTimeout limits each attempt to connect to an endpoint. The default is 10 seconds.
 	ConnectTimeout time.Duration
-	// AnswerTimeout is 2 minutes by default, and a second more for every 256 KiB that a call moves.
+	// AnswerTimeout limits the wait for a response, and is extended by one second per 256 KiB transferred. The default is 2 minutes.
 	AnswerTimeout time.Duration
-	// Patience is how long a gateway that is away is waited for; a minute by default.
+	// RetryTimeout is how long a failing call is retried, for example while a gateway restarts. The default is 1 minute. Until the client has
+	// reached a gateway, it is capped at ConnectTimeout, so that a wrong address fails quickly.
+	RetryTimeout time.Duration
+	// Patience is an alias of RetryTimeout, and is used if RetryTimeout is not set.
 	Patience time.Duration
-	// Attempts is how often a call is made when that was not enough; 5 by default. With 1 nothing is sent again.
+	// Attempts limits the attempts of a call; retries within RetryTimeout do not count. The default is 5, and 1 disables retries.
 	Attempts int
-	// Overwrite has changes without a condition sent again though their outcome is unknown: for keys that nobody else writes.
+	// Overwrite allows retrying unconditional writes and deletes whose outcome is unknown. That is safe if no other client writes the same keys.
 	Overwrite bool
-	// WireEncryption is "always", which excludes HTTP, "never", or by default "auto": over tcp between hosts, and where the gateway wants it.
+	// WireEncryption is "always" (which excludes unencrypted HTTP), "never" or "auto". The default, "auto", encrypts tcp connections between hosts,
+	// and any connection for which the gateway requires it.
 	WireEncryption string
-	// CustomerKey encrypts all objects that are stored and read (SSE-C), as with "always". The cluster does not keep it.
+	// CustomerKey is an SSE-C key for all objects that the client stores and reads. It implies WireEncryption "always". The cluster does not store it.
 	CustomerKey *[32]byte
-	// Calls run at once, and others wait; 64 by default. Each takes a thread.
+	// Calls is the maximum number of concurrent calls; further calls wait. With cgo, each call occupies a thread. The default is 64.
 	Calls int
 }
 
-// Object is what is known of an object.
+// retryTimeout returns RetryTimeout, or its alias if that is not set.
+func (config *Config) retryTimeout() time.Duration {
+	if config.RetryTimeout > 0 {
+		return config.RetryTimeout
+	}
+	return config.Patience
+}
+
+// Object holds an object's metadata, and the range that was read.
 type Object struct {
-	// Size is that of all of it.
+	// Size is the size of the whole object.
 	Size int64
-	// Start is the first byte that was read, and Count how many were.
+	// Start and Count are the offset and the length of the range that was read.
 	Start, Count int64
-	// Modified is zero after a PUT.
+	// Modified is the modification time. It is zero after a PUT.
 	Modified time.Time
-	// ETag is without quotes.
+	// ETag is the entity tag, without quotes.
 	ETag string
-	// VersionID is empty where the bucket keeps no versions.
+	// VersionID is empty if the bucket is not versioned.
 	VersionID string
-	// Headers were stored beside it: "content-type", "x-amz-meta-…", in lower case.
+	// Headers holds the stored headers by lowercase name, such as "content-type" and "x-amz-meta-…".
 	Headers map[string]string
-	// Transport carried the call: verbs, shm, tcp or http.
+	// Transport is the transport that the call used: verbs, shm, tcp or http.
 	Transport string
 }
 
-// PutOptions are those of PutObject and NewUpload; nil stands for none.
+// PutOptions are the options of PutObject and NewUpload; nil selects the defaults.
 type PutOptions struct {
-	// Headers are stored beside the bytes: "content-type", "x-amz-meta-…" and others that S3 keeps with an object.
+	// Headers are stored with the object: "content-type", "x-amz-meta-…" and the other headers that S3 stores.
 	Headers map[string]string
-	// IfMatch is an ETag that the object there must have; "*": any.
+	// IfMatch makes the write fail unless the existing object has this ETag. "*" matches any object.
 	IfMatch string
-	// OnlyIfAbsent wants that there is none.
+	// OnlyIfAbsent makes the write fail if the key exists.
 	OnlyIfAbsent bool
 }
 
-// GetOptions are those of GetObject, ReadObject and HeadObject; nil stands for all of the current object.
+// GetOptions are the options of GetObject, ReadObject and HeadObject; nil selects all of the current version.
 type GetOptions struct {
-	// Start is the first byte, and Length how many at most; 0: all from there on.
+	// Start is the offset of the first byte, and Length the maximum number of bytes. A Length of 0 reads to the end.
 	Start, Length int64
-	// Last asks for the last so many bytes instead.
+	// Last selects the last Last bytes. It cannot be combined with Start or Length.
 	Last int64
-	// IfMatch is an ETag that the object must have, IfNoneMatch one that it must not have any more (NotModified).
+	// IfMatch fails the call with PreconditionFailed unless the object has this ETag. IfNoneMatch fails it with NotModified if it does.
 	IfMatch, IfNoneMatch string
-	// VersionID names an older version.
+	// VersionID selects a version other than the current one.
 	VersionID string
 }
 
-// DeleteOptions are those of DeleteObject; nil stands for none.
+// DeleteOptions are the options of DeleteObject; nil selects the defaults.
 type DeleteOptions struct {
-	// IfMatch is an ETag that the object must have; "*": any.
+	// IfMatch makes the delete fail unless the object has this ETag. "*" matches any object.
 	IfMatch string
-	// VersionID names a version that is to go for ever.
+	// VersionID selects a version to delete permanently.
 	VersionID string
 }
 
-// ListOptions are those of ListObjects; nil stands for all objects.
+// ListOptions are the options of ListObjects; nil lists all objects.
 type ListOptions struct {
-	// Prefix is what keys begin with.
+	// Prefix limits the listing to keys that start with it.
 	Prefix string
-	// Delimiter rolls up what follows it, as "/".
+	// Delimiter, such as "/", groups keys into common prefixes that end with it.
 	Delimiter string
-	// StartAfter is a key to begin after.
+	// StartAfter limits the listing to keys that sort after it.
 	StartAfter string
-	// Versions asks for all versions and delete markers, the newest of a key first.
+	// Versions lists all versions and delete markers, newest first for each key.
 	Versions bool
 }
 
-// Entry is an object, a version, a common prefix or a bucket.
+// Entry is an element of a listing: an object, a version, a common prefix or a bucket.
 type Entry struct {
-	// Key is the name.
+	// Key is the object key, the common prefix or the bucket name.
 	Key string
-	// IsPrefix says that it is what several keys have in common.
+	// IsPrefix is set for a common prefix.
 	IsPrefix bool
-	// IsLatest is the newest version of its key, IsMarker one that says that the object was deleted.
+	// IsLatest is set for the current version of a key, and IsMarker for a delete marker.
 	IsLatest, IsMarker bool
 	Size               int64
 	Modified           time.Time
 	ETag, VersionID    string
 }
 
-// Kind says what sort of failure an Error is: errors.Is(err, tenfour.NotFound).
+// Kind classifies an Error. Test for a kind with errors.Is(err, tenfour.NotFound).
 type Kind int
 
 // The kinds of errors.
 const (
-	InvalidArgument    Kind = iota + 1 // the call itself makes no sense
-	InvalidRequest                     // it makes no sense to the gateway, such as a range that the object does not have
-	BufferTooSmall                     // Needed bytes are to be read
+	InvalidArgument    Kind = iota + 1 // an argument of the call is invalid
+	InvalidRequest                     // the gateway rejected the request, for example a range outside the object
+	BufferTooSmall                     // the buffer must have at least Error.Needed bytes
 	NotFound                           // no such bucket, object, version or upload
-	AccessDenied                       // this user may not do that, or is not who it says
-	PreconditionFailed                 // the object is not as IfMatch or OnlyIfAbsent want it
-	NotModified                        // the object is still the one of IfNoneMatch
-	Unreachable                        // no gateway can be reached, or the connection broke and nothing happened
-	Busy                               // the gateway, or the client's own memory, has no room now
-	OutcomeUnknown                     // the connection broke: the change was made as a whole or not at all
-	Corrupt                            // the bytes that arrived are not those that were sent
-	Protocol                           // the other end is no gateway that knows this user
+	AccessDenied                       // permission was denied, or the credentials are invalid
+	PreconditionFailed                 // IfMatch or OnlyIfAbsent was not satisfied, or a handle is stale
+	NotModified                        // the object's ETag equals IfNoneMatch
+	Unreachable                        // no gateway is reachable, or the connection failed before the call had any effect
+	Busy                               // the gateway is overloaded, or the client's buffer pool is exhausted
+	OutcomeUnknown                     // the connection failed: the change was applied either completely or not at all
+	Corrupt                            // data was corrupted in transit
+	Protocol                           // the peer violated the protocol, or is not a gateway that knows this user
 	Cancelled                          // the context ended, or the client was closed
-	Server                             // the gateway failed, or its disks are full
-	Bug                                // of the client library
+	Server                             // the gateway had an internal error, or the cluster is full
+	Bug                                // an internal error in the client library
 )
 
 var kinds = [...]string{
@@ -161,18 +173,18 @@ func (kind Kind) Error() string {
 	return "tenfour: " + kinds[kind]
 }
 
-// Error is why a call failed. Its own tries the client has made before.
+// Error describes a failed call. The client has already used up its own retries.
 type Error struct {
 	Kind Kind
-	// Text says what happened, and what helps.
+	// Text is a human-readable message.
 	Text string
-	// Code is S3's, such as NoSuchKey; empty when it was not the gateway that refused.
+	// Code is the S3 error code, such as NoSuchKey. It is empty if there is none.
 	Code string
-	// Retryable says that the same call can succeed later.
+	// Retryable is set if the same call may succeed later.
 	Retryable bool
-	// OutcomeUnknown says that the change was made as a whole or not at all: read it back, or make it again.
+	// OutcomeUnknown is set if the change may have been applied. Read the object to check, or repeat the call.
 	OutcomeUnknown bool
-	// Needed is, of BufferTooSmall, how many bytes the buffer must have.
+	// Needed is the required buffer size in bytes, if Kind is BufferTooSmall.
 	Needed int64
 
 	cause error
@@ -183,16 +195,16 @@ func (failure *Error) Error() string { return "tenfour: " + failure.Text }
 // Unwrap returns the context's error, if that ended the call.
 func (failure *Error) Unwrap() error { return failure.cause }
 
-// Is tells whether it is of a kind.
+// Is reports whether target is the error's Kind.
 func (failure *Error) Is(target error) bool {
 	kind, isKind := target.(Kind)
 	return isKind && kind == failure.Kind
 }
 
-// firstBytes are read at once of an object whose size is not known.
+// firstBytes is the buffer size for the first read of an object of unknown size.
 const firstBytes = 64 << 10
 
-// ReadObject returns the bytes of an object, or of a range of it, whatever their number.
+// ReadObject reads an object, or a range of it, into a new slice.
 func (client *Client) ReadObject(ctx context.Context, bucket, key string, options *GetOptions) ([]byte, error) {
 	data := make([]byte, firstBytes)
 	for {
@@ -208,7 +220,7 @@ func (client *Client) ReadObject(ctx context.Context, bucket, key string, option
 	}
 }
 
-// ListObjects hands on every entry in order, page by page, until take returns an error, which it then returns.
+// ListObjects calls take for each entry in order, and fetches pages as needed. If take returns an error, ListObjects stops and returns it.
 func (client *Client) ListObjects(ctx context.Context, bucket string, options *ListOptions, take func(Entry) error) error {
 	if options == nil {
 		options = &ListOptions{}

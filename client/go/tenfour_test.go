@@ -14,12 +14,12 @@ import (
 
 const bucket = "go-test"
 
-// connected is a client of the cluster that client/tests/check_sdks.py runs.
+// connected returns a client of the cluster that client/tests/check_sdks.py runs.
 func connected(t *testing.T) *Client {
 	t.Helper()
 	address := os.Getenv("TENFOUR_ADDRESS")
 	if address == "" {
-		t.Skip("TENFOUR_ADDRESS has no address of a gateway: client/tests/check_sdks.py sets it")
+		t.Skip("TENFOUR_ADDRESS is not set: run client/tests/check_sdks.py")
 	}
 	config := Config{Endpoints: []string{address}}
 	if strings.HasPrefix(address, "http") {
@@ -43,7 +43,7 @@ func isKind(t *testing.T, err error, kind Kind) *Error {
 	t.Helper()
 	var failure *Error
 	if !errors.As(err, &failure) || !errors.Is(err, kind) {
-		t.Fatalf("%v was expected, not %v", kind, err)
+		t.Fatalf("expected %v, got %v", kind, err)
 	}
 	return failure
 }
@@ -54,7 +54,7 @@ func TestCustomerKey(t *testing.T) {
 	if strings.HasPrefix(address, "http") {
 		for _, config := range []Config{{HTTP: address, CustomerKey: key}, {HTTP: address, WireEncryption: "always"}} {
 			if _, err := NewClient(config); err == nil {
-				t.Fatalf("%+v would speak plain text", config)
+				t.Fatalf("%+v was accepted, but would send plain text", config)
 			}
 		}
 		return
@@ -68,7 +68,7 @@ func TestCustomerKey(t *testing.T) {
 	got, err := client.ReadObject(ctx, bucket, "own", nil)
 	must(t, err)
 	if string(got) != "hello" {
-		t.Fatalf("%q came back", got)
+		t.Fatalf("read %q", got)
 	}
 	_, err = without.ReadObject(ctx, bucket, "own", nil)
 	isKind(t, err, InvalidRequest)
@@ -83,7 +83,7 @@ func TestObjects(t *testing.T) {
 		got, err := client.ReadObject(ctx, bucket, key, nil)
 		must(t, err)
 		if !bytes.Equal(got, data) {
-			t.Fatalf("%q: other bytes came back", key)
+			t.Fatalf("%q: the data differs", key)
 		}
 		head, err := client.HeadObject(ctx, bucket, key, nil)
 		must(t, err)
@@ -142,7 +142,7 @@ func TestErrorsSayWhatHappened(t *testing.T) {
 func TestCallsEndWhenTheirClientIsClosed(t *testing.T) {
 	client, ctx := connected(t), context.Background()
 	var all sync.WaitGroup
-	// More than may run at once.
+	// More calls than Config.Calls, so that some are waiting.
 	for number := 0; number < 200; number++ {
 		all.Add(1)
 		go func() {
@@ -186,9 +186,9 @@ func TestManyAtOnceAndContextsThatEnd(t *testing.T) {
 	_, err := client.ReadObject(ctx, bucket, "many", nil)
 	isKind(t, err, Cancelled)
 	if !errors.Is(err, context.Canceled) {
-		t.Fatalf("%v does not wrap the context's", err)
+		t.Fatalf("%v does not wrap the context's error", err)
 	}
-	// In the middle of it, or before: the call ends soon, and the client goes on.
+	// Whether the deadline passes before or during the transfer, the call ends promptly and the client stays usable.
 	late, cancel := context.WithTimeout(context.Background(), 5*time.Millisecond)
 	defer cancel()
 	began := time.Now()

@@ -6,8 +6,8 @@
 
 static std::string_view as_text(std::span<const std::byte> bytes) { return {reinterpret_cast<const char *>(bytes.data()), bytes.size()}; }
 
-int main(int count, char **arguments) try {
-    const std::string address = count > 1 ? arguments[1] : "tcp:127.0.0.1:9100";
+int main(int argc, char **argv) try {
+    const std::string address = argc > 1 ? argv[1] : "tcp:127.0.0.1:9100";
     tenfour::Client client(address.starts_with("http") ? tenfour::Config{.http = address} : tenfour::Config{.endpoints = {address}});
     client.create_bucket("samples");
 

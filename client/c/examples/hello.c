@@ -1,7 +1,7 @@
 /*
- * Stores an object, reads it into memory of this program, and reads many at once.
+ * Stores objects, reads them back concurrently into one buffer, and reads a range.
  *
- *     tenfour up --rdma                                    # in another terminal; it prints the keys, which are to be exported here
+ *     tenfour up --rdma                                    # in another terminal; export the keys that it prints
  *     cc hello.c $(pkg-config --cflags --libs tenfour) -o hello
  *     ./hello tcp:127.0.0.1:9100
  *     ./hello http://127.0.0.1:9000
@@ -15,7 +15,7 @@
 #define BATCH 8
 #define IMAGE_BYTES 100000
 
-/* Every call returns an error or NULL. */
+/* Exits if a call failed. Calls return NULL on success. */
 static void must(tenfour_error *error) {
     if (error) {
         fprintf(stderr, "%s\n", error->text);
@@ -23,28 +23,28 @@ static void must(tenfour_error *error) {
     }
 }
 
-int main(int count, char **arguments) {
-    if (count != 2) {
-        fprintf(stderr, "usage: %s ENDPOINT, such as tcp:127.0.0.1:9100 or http://127.0.0.1:9000\n", arguments[0]);
+int main(int argc, char **argv) {
+    if (argc != 2) {
+        fprintf(stderr, "usage: %s ENDPOINT, such as tcp:127.0.0.1:9100 or http://127.0.0.1:9000\n", argv[0]);
         return 2;
     }
-    /* AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY have the keys. */
+    /* Credentials come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. */
     tenfour_client_options options = {.struct_size = sizeof options};
-    const char *const endpoints[] = {arguments[1], NULL};
-    if (strncmp(arguments[1], "http", 4) == 0) options.http = arguments[1];
+    const char *const endpoints[] = {argv[1], NULL};
+    if (strncmp(argv[1], "http", 4) == 0) options.http = argv[1];
     else options.endpoints = endpoints;
     tenfour_client *client;
     must(tenfour_client_new(&options, &client));
     must(tenfour_create_bucket(client, BUCKET, NULL));
 
-    /* Memory that an RDMA device gets to know once; any other does as well. */
+    /* Any memory works, but a tenfour_buffer is registered with the RDMA device only once. */
     tenfour_buffer *buffer;
     must(tenfour_buffer_new(client, BATCH * IMAGE_BYTES, &buffer));
     char *images = tenfour_buffer_data(buffer);
     for (int i = 0; i < BATCH; i++) memset(images + i * IMAGE_BYTES, 'a' + i, IMAGE_BYTES);
 
-    tenfour_header about = {"x-amz-meta-from", "hello.c"};
-    tenfour_put_options put = {.struct_size = sizeof put, .headers = &about, .headers_count = 1};
+    tenfour_header metadata = {"x-amz-meta-from", "hello.c"};
+    tenfour_put_options put = {.struct_size = sizeof put, .headers = &metadata, .headers_count = 1};
     char key[32];
     for (int i = 0; i < BATCH; i++) {
         snprintf(key, sizeof key, "image-%d", i);
@@ -52,7 +52,7 @@ int main(int count, char **arguments) {
     }
     memset(images, 0, BATCH * IMAGE_BYTES);
 
-    /* All at once: the calls return, and the queue tells which is through. */
+    /* Start all reads without waiting, then collect their completions from the queue. */
     tenfour_queue *queue = tenfour_queue_new();
     for (int i = 0; i < BATCH; i++) {
         tenfour_call *call = tenfour_call_queued(queue, images + i * IMAGE_BYTES);
@@ -70,7 +70,7 @@ int main(int count, char **arguments) {
     }
     tenfour_queue_free(queue);
 
-    /* A range, and what is known of the object. */
+    /* Read a range, with the object's metadata. */
     char some[4];
     tenfour_object *object;
     tenfour_get_options range = {.struct_size = sizeof range, .start = 10, .length = sizeof some};
@@ -82,7 +82,7 @@ int main(int count, char **arguments) {
     tenfour_listing *listing;
     must(tenfour_list_objects(client, BUCKET, NULL, &listing, NULL));
     for (size_t i = 0; i < listing->count; i++) must(tenfour_delete_object(client, BUCKET, listing->entries[i]->key, NULL, NULL));
-    printf("%zu objects were there\n", listing->count);
+    printf("deleted %zu objects\n", listing->count);
     tenfour_listing_free(listing);
     must(tenfour_delete_bucket(client, BUCKET, NULL));
 

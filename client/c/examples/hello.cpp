@@ -1,6 +1,6 @@
-// Stores a checkpoint in parts, and reads it back into existing memory.
+// Stores a checkpoint with a multipart upload, and reads it back into existing memory.
 //
-//     tenfour up --rdma                                    # in another terminal; it prints the keys, which are to be exported here
+//     tenfour up --rdma                                    # in another terminal; export the keys that it prints
 //     c++ -std=c++20 hello.cpp $(pkg-config --cflags --libs tenfour) -o hello
 //     ./hello tcp:127.0.0.1:9100
 //     ./hello http://127.0.0.1:9000
@@ -8,14 +8,14 @@
 #include <numeric>
 #include <tenfour.hpp>
 
-int main(int count, char **arguments) {
-    if (count != 2) {
-        std::cerr << "usage: " << arguments[0] << " ENDPOINT, such as tcp:127.0.0.1:9100 or http://127.0.0.1:9000\n";
+int main(int argc, char **argv) {
+    if (argc != 2) {
+        std::cerr << "usage: " << argv[0] << " ENDPOINT, such as tcp:127.0.0.1:9100 or http://127.0.0.1:9000\n";
         return 2;
     }
-    const std::string address = arguments[1], bucket = "hello-cpp";
+    const std::string address = argv[1], bucket = "hello-cpp";
     try {
-        tenfour::Config config; // AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY have the keys.
+        tenfour::Config config; // Credentials come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
         if (address.starts_with("http")) config.http = address;
         else config.endpoints = {address};
         tenfour::Client client(config);
@@ -32,7 +32,7 @@ int main(int count, char **arguments) {
 
         std::vector<float> restored(weights.size());
         const tenfour::Object read = client.get_into(bucket, "step-1", std::as_writable_bytes(std::span(restored)));
-        if (restored != weights) throw std::runtime_error("other weights came back");
+        if (restored != weights) throw std::runtime_error("the restored weights differ from the stored ones");
         std::cout << read.count << " bytes of step " << read.headers.at("x-amz-meta-step") << ", over " << stored.transport << '\n';
 
         client.list(bucket, {}, [&](const tenfour::Entry &entry) { std::cout << entry.key << ": " << entry.size << " bytes\n"; });

@@ -1,5 +1,5 @@
 /*
- * libtenfour: S3 over RDMA into memory that you own, and over HTTP where there is no RDMA.
+ * libtenfour: an S3 client that transfers objects over RDMA directly to and from your memory, and falls back to HTTP.
  *
  *     tenfour_client_options options = {.struct_size = sizeof options};
  *     options.endpoints = (const char *const[]){"tcp:127.0.0.1:9100", NULL};
@@ -10,18 +10,18 @@
  *     if (error) fprintf(stderr, "%s\n", error->text);
  *     tenfour_error_free(error);
  *
- * For all functions:
+ * Conventions:
  *
- * - Calls return NULL when they have succeeded, else an error, which you free.
- * - A call returns when nobody touches the memory that it was given any more, whatever became of it. Over an RDMA device, the gateway works in
- *   that memory itself. Do not change it during the call: what is then stored or read is refused (TENFOUR_CORRUPT).
- * - Texts are UTF-8 and end with a zero byte. Those that you give are copied.
- * - What you are given, `tenfour_…_free` frees; it takes NULL, too. Read it, and do not write to it. With an error you are given nothing else: the places
- *   for results are left as they were.
- * - Structures of options begin with their own size, and zero is the default of every other field. NULL stands for defaults throughout.
- * - One client serves any number of threads over one connection.
- * - After a fork, the child makes a client of its own: calls of the parent's are refused there. Free that one there too: as long as its connection is
- *   open in a child, a gateway takes a parent that was killed for alive.
+ * - Functions return NULL on success. Otherwise they return an error, which the caller must free, and leave their output parameters unchanged.
+ * - A call completes only when its memory is no longer accessed, even if it fails or is cancelled. With an RDMA device, the gateway accesses that
+ *   memory directly. Do not modify it during the call, or the transfer fails with TENFOUR_CORRUPT.
+ * - Strings are NUL-terminated UTF-8. String arguments are copied.
+ * - Results are read-only. Free each with its `tenfour_…_free` function, which also accepts NULL.
+ * - Set the `struct_size` of an options structure to its size. In every other field, zero selects the default. A NULL pointer to options selects all
+ *   defaults.
+ * - A client is thread-safe. All threads share its connection.
+ * - After a fork, the child must create its own client: calls on the inherited one fail. Free the inherited client in the child, too. While the child
+ *   holds the connection open, the gateway cannot detect that the parent has died.
  */
 #ifndef TENFOUR_H
 #define TENFOUR_H
@@ -43,62 +43,64 @@ extern "C" {
 /* ---- Errors ---- */
 
 typedef enum tenfour_kind {
-    TENFOUR_INVALID_ARGUMENT = 1,    /* of this call: a NULL where there must be something, a length that cannot be */
-    TENFOUR_INVALID_REQUEST = 2,     /* it makes no sense to the gateway, such as a range that the object does not have */
-    TENFOUR_BUFFER_TOO_SMALL = 3,    /* `needed` bytes are to be read */
+    TENFOUR_INVALID_ARGUMENT = 1,    /* an invalid argument, such as a NULL pointer or an impossible length */
+    TENFOUR_INVALID_REQUEST = 2,     /* the gateway rejected the request, for example a range outside the object */
+    TENFOUR_BUFFER_TOO_SMALL = 3,    /* the buffer must have at least `needed` bytes */
     TENFOUR_NOT_FOUND = 4,           /* no such bucket, object, version or upload */
-    TENFOUR_ACCESS_DENIED = 5,       /* this user may not do that, or is not who it says */
-    TENFOUR_PRECONDITION_FAILED = 6, /* the object is not as `if_match` or `only_if_absent` want it */
-    TENFOUR_NOT_MODIFIED = 7,        /* the object is still the one of `if_none_match` */
-    TENFOUR_UNREACHABLE = 8,         /* no gateway can be reached, or the connection broke and nothing happened */
-    TENFOUR_BUSY = 9,                /* the gateway, or this client's own memory, has no room now */
-    TENFOUR_OUTCOME_UNKNOWN = 10,    /* the connection broke: the change was made as a whole or not at all */
-    TENFOUR_CORRUPT = 11,            /* the bytes that arrived are not those that were sent */
-    TENFOUR_PROTOCOL = 12,           /* the other end is no gateway that knows this user */
-    TENFOUR_CANCELLED = 13,          /* by `tenfour_call_cancel`, or because the client was freed */
-    TENFOUR_SERVER = 14,             /* the gateway failed, or its disks are full */
-    TENFOUR_BUG = 15                 /* of this library */
+    TENFOUR_ACCESS_DENIED = 5,       /* permission was denied, or the credentials are invalid */
+    TENFOUR_PRECONDITION_FAILED = 6, /* `if_match` or `only_if_absent` was not satisfied, or a handle is stale */
+    TENFOUR_NOT_MODIFIED = 7,        /* the object's ETag equals `if_none_match` */
+    TENFOUR_UNREACHABLE = 8,         /* no gateway is reachable, or the connection failed before the call had any effect */
+    TENFOUR_BUSY = 9,                /* the gateway is overloaded, or the client's buffer pool is exhausted */
+    TENFOUR_OUTCOME_UNKNOWN = 10,    /* the connection failed: the change was applied either completely or not at all */
+    TENFOUR_CORRUPT = 11,            /* data was corrupted in transit */
+    TENFOUR_PROTOCOL = 12,           /* the peer violated the protocol, or is not a gateway that knows this user */
+    TENFOUR_CANCELLED = 13,          /* the call was cancelled with `tenfour_call_cancel`, or its client was freed */
+    TENFOUR_SERVER = 14,             /* the gateway had an internal error, or the cluster is full */
+    TENFOUR_BUG = 15                 /* an internal error in this library */
 } tenfour_kind;
 
 typedef struct tenfour_error {
-    int kind;             /* a tenfour_kind; later releases may have more */
-    bool is_retryable;    /* the same call can succeed later; the client has made its own tries before */
-    bool outcome_unknown; /* the change was made as a whole or not at all: read it back, or make it again */
-    uint64_t needed;      /* of TENFOUR_BUFFER_TOO_SMALL: how many bytes the buffer must have */
-    const char *text;     /* what happened, and what helps */
-    const char *code;     /* S3's, such as "NoSuchKey"; NULL when it was not the gateway that refused */
+    int kind;             /* a tenfour_kind; later releases may add values */
+    bool is_retryable;    /* the same call may succeed later; the client has already used up its own retries */
+    bool outcome_unknown; /* the change may have been applied: read the object to check, or repeat the call */
+    uint64_t needed;      /* for TENFOUR_BUFFER_TOO_SMALL: the required buffer size in bytes */
+    const char *text;     /* a human-readable message */
+    const char *code;     /* the S3 error code, such as "NoSuchKey"; NULL if there is none */
 } tenfour_error;
 
 void tenfour_error_free(tenfour_error *error);
 
-/* ---- How a call is made ----
+/* ---- Synchronous and asynchronous calls ----
  *
- * The last argument of a call is NULL, and it is waited for; or one of these:
+ * The last argument of a function, `call`, selects how it runs:
  *
- *     tenfour_call_new(NULL, NULL)      another thread can cancel the wait
- *     tenfour_call_new(done, context)   the function returns at once, and `done` is called when the call is through
- *     tenfour_call_queued(queue, ctx)   the function returns at once, and `tenfour_queue_next` says when the call is through
+ *     NULL                              blocks
+ *     tenfour_call_new(NULL, NULL)      blocks, and another thread can cancel it
+ *     tenfour_call_new(done, context)   returns immediately; `done` is called on completion
+ *     tenfour_call_queued(queue, ctx)   returns immediately; `tenfour_queue_next` reports the completion
  *
- * A call that goes on by itself keeps using the memory that it was given, and the places for its results, until then. An error that the function
- * itself returns is all that comes of it.
+ * The data buffers and output parameters of an asynchronous call must stay valid until it completes. If the function itself returns an error, the
+ * call was not started, and no completion is reported.
  */
 
 typedef struct tenfour_call tenfour_call;
 typedef struct tenfour_queue tenfour_queue;
 
-/* `error` is NULL after a success; else it is yours. Comes on a thread of the client's, where it may wait and make calls. */
+/* A completion callback. `error` is NULL on success; otherwise the callback must free it. Runs on one of the client's threads, and may block and make
+ * further calls. */
 typedef void (*tenfour_done)(void *context, tenfour_error *error);
 
 tenfour_call *tenfour_call_new(tenfour_done done, void *context);
 tenfour_call *tenfour_call_queued(tenfour_queue *queue, void *context);
-/* Ends all calls that are made with it, now and later: TENFOUR_CANCELLED. Each still returns only when its memory is free; where the gateway
- * takes more than 5 seconds for that, the connection is closed, which all calls of the client share. */
+/* Cancels all current and future calls that use `call`; they fail with TENFOUR_CANCELLED. Each still completes only when its memory is no longer
+ * accessed. If the gateway takes more than 5 seconds to stop, the client closes the connection, which affects its other calls too. */
 void tenfour_call_cancel(tenfour_call *call);
-/* Calls that run go on. */
+/* Does not cancel calls in progress. */
 void tenfour_call_free(tenfour_call *call);
 
 tenfour_queue *tenfour_queue_new(void);
-/* Waits until a call is through, for `timeout_ms` at most (below 0: for ever), and returns its context and its error. False: none was. */
+/* Waits for a call to complete, and stores its context and its error. Returns false after `timeout_ms`; a negative timeout waits indefinitely. */
 bool tenfour_queue_next(tenfour_queue *queue, int64_t timeout_ms, void **context, tenfour_error **error);
 void tenfour_queue_free(tenfour_queue *queue);
 
@@ -108,45 +110,45 @@ typedef struct tenfour_client tenfour_client;
 
 typedef struct tenfour_client_options {
     size_t struct_size;            /* sizeof(tenfour_client_options) */
-    const char *const *endpoints;  /* gateways, tried in this order; NULL behind the last: "verbs:10.0.0.4:9100", "shm:/run/tenfour/…", "tcp:…" */
-    const char *http;              /* where calls go when none can be reached within a second, such as "http://10.0.0.4:9000"; NULL: nowhere */
-    const char *access_key;        /* NULL: that of AWS_ACCESS_KEY_ID */
-    const char *secret_key;        /* NULL: that of AWS_SECRET_ACCESS_KEY */
-    const char *session_token;     /* of temporary credentials; NULL: AWS_SESSION_TOKEN, when the access key comes from there */
-    const char *region;            /* NULL: AWS_REGION, AWS_DEFAULT_REGION, or us-east-1 */
-    size_t pool_bytes;             /* memory of the client's own; 64 MiB */
-    uint32_t connect_timeout_ms;   /* 10 s */
-    uint32_t answer_timeout_ms;    /* 120 s, and a second more for every 256 KiB that a call moves */
-    uint32_t patience_ms;          /* a gateway that is away is waited for so long; 60 s */
-    uint32_t attempts;             /* of a call, when that was not enough; 5. With 1 nothing is sent again */
-    bool overwrite;                /* send changes without a condition again though their outcome is unknown: where nobody else writes the same keys */
-    const char *wire_encryption;   /* "always", which excludes `http`; "never"; NULL or "auto": over tcp between hosts, and where the gateway wants it */
-    const uint8_t *customer_key;   /* 32 bytes by which all objects are stored and read (SSE-C), as with "always"; the cluster does not keep them. NULL: none */
+    const char *const *endpoints;  /* NULL-terminated list of gateways, tried in order: "verbs:10.0.0.4:9100", "shm:/run/tenfour/…", "tcp:…" */
+    const char *http;              /* fallback if no endpoint connects within a second, such as "http://10.0.0.4:9000"; default: none */
+    const char *access_key;        /* default: AWS_ACCESS_KEY_ID */
+    const char *secret_key;        /* default: AWS_SECRET_ACCESS_KEY */
+    const char *session_token;     /* for temporary credentials; default: AWS_SESSION_TOKEN, if the access key is from the environment too */
+    const char *region;            /* default: AWS_REGION, AWS_DEFAULT_REGION, or us-east-1 */
+    size_t pool_bytes;             /* size of the client's buffer pool; default: 64 MiB */
+    uint32_t connect_timeout_ms;   /* for each endpoint; default: 10 s */
+    uint32_t answer_timeout_ms;    /* response timeout, extended by one second per 256 KiB transferred; default: 120 s */
+    uint32_t patience_ms;          /* retry timeout: how long to keep retrying, for example while a gateway restarts; default: 60 s */
+    uint32_t attempts;             /* attempt limit; retries within the retry timeout do not count. 1 disables retries; default: 5 */
+    bool overwrite;                /* retry unconditional writes and deletes whose outcome is unknown; safe if no other client writes the keys */
+    const char *wire_encryption;   /* "always" (excludes `http`), "never", or the default "auto": over tcp between hosts, or if the gateway requires it */
+    const uint8_t *customer_key;   /* 32-byte SSE-C key for all objects, which the cluster does not store; implies "always". Default: none */
 } tenfour_client_options;
 
 TENFOUR_RESULT tenfour_error *tenfour_client_new(const tenfour_client_options *options, tenfour_client **client);
-/* Cancels calls that run, waits for their end and ends the connection. In a `done`, it waits for all calls but the one that this tells of. */
+/* Cancels the calls in progress, waits for them, and closes the connection. From a completion callback, it waits for all calls but the callback's own. */
 void tenfour_client_free(tenfour_client *client);
-/* What carries calls now: "verbs", "shm", "tcp" or "http". Not to be freed. */
+/* Stores the name of the current transport, a static string: "verbs", "shm", "tcp" or "http". */
 TENFOUR_RESULT tenfour_error *tenfour_client_transport(tenfour_client *client, const char **name, tenfour_call *call);
-/* The library's version, such as "0.1.0". Not to be freed. */
+/* Returns the library's version, such as "0.1.0", as a static string. */
 const char *tenfour_version(void);
 
-/* ---- Memory that is used again ----
+/* ---- Reusable buffers ----
  *
- * Calls take any memory. An RDMA device has to get to know it first, which takes about as long as copying it. It knows a buffer from the first use
- * on, and so calls with memory inside of one are faster; over other transports they are not. A device knows memory of yours until you free the buffer,
- * which waits for calls that work in it: free it before the memory.
+ * Calls accept any memory, but an RDMA device must register it first, which takes about as long as copying it. A tenfour_buffer is registered on first
+ * use and stays registered, so later calls on any part of it are faster. Other transports gain nothing. Freeing a buffer waits for the calls that use
+ * it, and deregisters it. If it wraps your own memory, free the buffer before the memory.
  */
 
 typedef struct tenfour_buffer tenfour_buffer;
 
-/* New memory, zeroed, at the beginning of a page. It is freed with the buffer, and not otherwise. */
+/* Allocates zeroed, page-aligned memory, which the buffer owns. */
 TENFOUR_RESULT tenfour_error *tenfour_buffer_new(tenfour_client *client, size_t size, tenfour_buffer **buffer);
-/* The same for memory of yours. */
+/* Wraps memory that the caller owns. */
 TENFOUR_RESULT tenfour_error *tenfour_buffer_of(tenfour_client *client, void *data, size_t size, tenfour_buffer **buffer);
-/* The same for memory of a GPU, which is needed before a call may name it: what cudaMalloc has returned, or a part of it. What is no such memory
- * is refused (TENFOUR_INVALID_ARGUMENT). Calls do not wait for streams: let your own work with the memory end before (cudaStreamSynchronize). */
+/* Wraps all or part of an allocation of cudaMalloc; any other address fails with TENFOUR_INVALID_ARGUMENT. GPU memory must be wrapped before it is
+ * passed to a call. Calls do not synchronize with CUDA streams, so finish your own work on the memory first (cudaStreamSynchronize). */
 TENFOUR_RESULT tenfour_error *tenfour_buffer_of_device(tenfour_client *client, void *device, size_t size, tenfour_buffer **buffer);
 void *tenfour_buffer_data(const tenfour_buffer *buffer);
 size_t tenfour_buffer_size(const tenfour_buffer *buffer);
@@ -155,20 +157,20 @@ void tenfour_buffer_free(tenfour_buffer *buffer);
 /* ---- Objects ---- */
 
 typedef struct tenfour_header {
-    const char *name; /* lower case: "content-type", "x-amz-meta-…" and others that S3 keeps with an object */
+    const char *name; /* lowercase: "content-type", "x-amz-meta-…", or another header that S3 stores with an object */
     const char *value;
 } tenfour_header;
 
-/* What is known of an object. */
+/* An object's metadata, and the range that was read. */
 typedef struct tenfour_object {
-    uint64_t size;                 /* of all of it */
-    uint64_t start;                /* the first byte that was read, */
-    uint64_t count;                /* and how many were */
-    int64_t modified_ms;           /* since 1970; 0 after a PUT */
+    uint64_t size;                 /* size of the whole object */
+    uint64_t start;                /* offset of the first byte read */
+    uint64_t count;                /* number of bytes read */
+    int64_t modified_ms;           /* modification time in Unix milliseconds; 0 after a PUT */
     const char *etag;              /* without quotes */
-    const char *version_id;        /* NULL where the bucket keeps no versions */
-    const char *transport;         /* what carried the call */
-    const tenfour_header *headers; /* what was stored beside it; NULL when there is nothing, and after a PUT */
+    const char *version_id;        /* NULL if the bucket is not versioned */
+    const char *transport;         /* the transport that the call used */
+    const tenfour_header *headers; /* stored headers; NULL if there are none, and after a PUT */
     size_t headers_count;
 } tenfour_object;
 
@@ -176,46 +178,47 @@ void tenfour_object_free(tenfour_object *object);
 
 typedef struct tenfour_put_options {
     size_t struct_size;            /* sizeof(tenfour_put_options) */
-    const tenfour_header *headers; /* to be stored beside the bytes */
+    const tenfour_header *headers; /* headers to store with the object */
     size_t headers_count;
-    const char *if_match;          /* an ETag that the object there must have; "*": any */
-    bool only_if_absent;           /* there must be none */
+    const char *if_match;          /* store only if the existing object has this ETag; "*" matches any object */
+    bool only_if_absent;           /* store only if the key does not exist */
 } tenfour_put_options;
 
 typedef struct tenfour_get_options {
     size_t struct_size;        /* sizeof(tenfour_get_options) */
-    uint64_t start;            /* the first byte */
-    uint64_t length;           /* how many at most; 0: all from there on */
-    uint64_t last;             /* instead of these: the last so many */
-    const char *if_match;      /* an ETag that it must have */
-    const char *if_none_match; /* an ETag that it must not have any more (TENFOUR_NOT_MODIFIED) */
-    const char *version_id;    /* of an older version */
+    uint64_t start;            /* offset of the first byte */
+    uint64_t length;           /* maximum number of bytes; 0 reads to the end */
+    uint64_t last;             /* read the last `last` bytes; excludes `start` and `length` */
+    const char *if_match;      /* fail with TENFOUR_PRECONDITION_FAILED unless the object has this ETag */
+    const char *if_none_match; /* fail with TENFOUR_NOT_MODIFIED if the object has this ETag */
+    const char *version_id;    /* default: the current version */
 } tenfour_get_options;
 
 typedef struct tenfour_delete_options {
     size_t struct_size;     /* sizeof(tenfour_delete_options) */
-    const char *if_match;   /* an ETag that it must have; "*": any */
-    const char *version_id; /* remove this version for ever */
+    const char *if_match;   /* delete only if the object has this ETag; "*" matches any object */
+    const char *version_id; /* permanently delete this version */
 } tenfour_delete_options;
 
-/* `object` is where to tell what is known of the object; NULL: nowhere. */
+/* The output parameter `object` receives the object's metadata, and may be NULL. */
 
-/* Stores an object of up to 5 GiB; larger ones are uploaded in parts. When it returns NULL, the object is durable and visible. */
+/* Stores an object of up to 5 GiB; use a multipart upload for larger ones. On success, the object is durable and visible. */
 TENFOUR_RESULT tenfour_error *tenfour_put_object(tenfour_client *client, const char *bucket, const char *key, const void *data, size_t size,
                                                  const tenfour_put_options *options, tenfour_object **object, tenfour_call *call);
-/* Reads an object, or a range of it, to the beginning of `data`; `(*object)->count` says how many bytes. After an error it holds nothing in particular. */
+/* Reads an object, or a range of it, into the start of `data`. `(*object)->count` is the number of bytes read. After an error, the contents of `data`
+ * are unspecified. */
 TENFOUR_RESULT tenfour_error *tenfour_get_object(tenfour_client *client, const char *bucket, const char *key, void *data, size_t size,
                                                  const tenfour_get_options *options, tenfour_object **object, tenfour_call *call);
 TENFOUR_RESULT tenfour_error *tenfour_head_object(tenfour_client *client, const char *bucket, const char *key, const tenfour_get_options *options,
                                                   tenfour_object **object, tenfour_call *call);
-/* Succeeds when there is none, unless `if_match` wants one. */
+/* Deleting a missing object succeeds, unless `if_match` is set. */
 TENFOUR_RESULT tenfour_error *tenfour_delete_object(tenfour_client *client, const char *bucket, const char *key,
                                                     const tenfour_delete_options *options, tenfour_call *call);
 
 /* ---- Batches ----
  *
  * A batch reads or stores many objects of one bucket, at a fraction of the cost of single calls. It is neither a snapshot nor a transaction: each item
- * is authorized, committed and retried by itself. A call that returns NULL has a result for each item, so check each result's `error`. Batches need
+ * is authorized, committed and retried separately. A call that returns NULL has a result for each item, so check each result's `error`. Batches need
  * host memory.
  */
 
@@ -292,9 +295,9 @@ TENFOUR_RESULT tenfour_error *tenfour_handle_view(tenfour_handle *handle, uint64
 void tenfour_view_free(tenfour_view *view);
 /* Loads the object for one-sided reads, or fails with the code "OneSidedUnavailable" and the reason. Reads then still work, by requests. */
 TENFOUR_RESULT tenfour_error *tenfour_handle_load(tenfour_handle *handle, tenfour_call *call);
-/* How reads are served now: "mapped", "rdma-read", "request", "unpinned" (by conditional GETs) or "closed". Not to be freed. */
+/* Returns the current read mode, a static string: "mapped", "rdma-read", "request", "unpinned" (conditional GETs) or "closed". */
 const char *tenfour_handle_mode(const tenfour_handle *handle);
-/* Valid until the handle is freed. A key may contain zero bytes; `length` may be NULL. */
+/* Returns the key, which is valid until the handle is freed and may contain NUL bytes. `length` may be NULL. */
 const char *tenfour_handle_key(const tenfour_handle *handle, size_t *length);
 /* The opened version's metadata, with an empty `transport`. Free it with tenfour_object_free. */
 tenfour_object *tenfour_handle_object(const tenfour_handle *handle);
@@ -303,10 +306,10 @@ TENFOUR_RESULT tenfour_error *tenfour_handle_close(tenfour_handle *handle, tenfo
 /* Closes the handle in the background, if it is still open, once its running calls have ended. */
 void tenfour_handle_free(tenfour_handle *handle);
 
-/* ---- Uploads in parts ----
+/* ---- Multipart uploads ----
  *
- * Parts are numbered from 1 to 10,000, and may be sent in any order and at once. All but the last have 5 MiB to 5 GiB. They take space until the
- * upload is completed or aborted.
+ * Parts are numbered from 1 to 10,000, and may be uploaded concurrently and in any order. Every part but the last must have 5 MiB to 5 GiB. Parts use
+ * storage until the upload is completed or aborted.
  */
 
 typedef struct tenfour_upload tenfour_upload;
@@ -314,51 +317,51 @@ typedef struct tenfour_upload tenfour_upload;
 TENFOUR_RESULT tenfour_error *tenfour_upload_new(tenfour_client *client, const char *bucket, const char *key, const tenfour_put_options *options,
                                                  tenfour_upload **upload, tenfour_call *call);
 TENFOUR_RESULT tenfour_error *tenfour_upload_part(tenfour_upload *upload, uint32_t number, const void *data, size_t size, tenfour_call *call);
-/* Makes the parts that were sent the object. */
+/* Assembles the uploaded parts into the object. */
 TENFOUR_RESULT tenfour_error *tenfour_upload_complete(tenfour_upload *upload, tenfour_object **object, tenfour_call *call);
 TENFOUR_RESULT tenfour_error *tenfour_upload_abort(tenfour_upload *upload, tenfour_call *call);
-/* Its id, by which any S3 client can abort it; valid until it is freed. */
+/* Returns the upload id, with which any S3 client can abort the upload. It is valid until the upload is freed. */
 const char *tenfour_upload_id(const tenfour_upload *upload);
-/* Neither completes nor aborts it. */
+/* Does not complete or abort the upload. */
 void tenfour_upload_free(tenfour_upload *upload);
 
-/* ---- Lists and buckets ---- */
+/* ---- Listings and buckets ---- */
 
 typedef struct tenfour_entry {
-    const char *key;        /* of an object, a common prefix, or the name of a bucket */
-    size_t key_length;      /* a key that has a zero byte in it is longer than its text, and cannot be named here */
-    bool is_prefix;         /* what several keys have in common, up to the delimiter and with it */
-    bool is_latest;         /* the newest version of its key */
-    bool is_marker;         /* a delete marker: the object was deleted, and this has no bytes */
+    const char *key;        /* an object key, a common prefix, or a bucket name */
+    size_t key_length;      /* exceeds strlen(key) if the key contains a NUL byte; such a key cannot be passed to this library */
+    bool is_prefix;         /* a common prefix, which includes the delimiter */
+    bool is_latest;         /* the current version of its key */
+    bool is_marker;         /* a delete marker, which has no data */
     uint64_t size;
-    int64_t modified_ms;    /* since 1970; of a bucket: when it was created */
-    const char *etag;       /* NULL of prefixes and buckets */
-    const char *version_id; /* NULL in listings of objects */
+    int64_t modified_ms;    /* in Unix milliseconds; for a bucket, its creation time */
+    const char *etag;       /* NULL for prefixes and buckets */
+    const char *version_id; /* NULL unless versions are listed */
 } tenfour_entry;
 
 typedef struct tenfour_listing {
     const tenfour_entry *const *entries; /* in order: listing->entries[0]->key */
     size_t count;
-    const char *next; /* where the next page begins (`token`); NULL: this was the last */
+    const char *next; /* the `token` for the next page; NULL on the last page */
 } tenfour_listing;
 
 void tenfour_listing_free(tenfour_listing *listing);
 
 typedef struct tenfour_list_options {
     size_t struct_size;      /* sizeof(tenfour_list_options) */
-    const char *prefix;      /* keys that begin with this */
-    const char *delimiter;   /* roll up what follows it, as "/" */
-    const char *start_after; /* begin after this key */
-    const char *token;       /* go on with the next page */
-    uint64_t limit;          /* entries of a page; 1,000 */
-    bool versions;           /* all versions and delete markers, the newest of a key first */
+    const char *prefix;      /* list only keys that start with this prefix */
+    const char *delimiter;   /* group keys into common prefixes that end with this string, such as "/" */
+    const char *start_after; /* list only keys that sort after this one */
+    const char *token;       /* continuation token: the previous page's `next` */
+    uint64_t limit;          /* maximum number of entries per page; default: 1,000 */
+    bool versions;           /* list all versions and delete markers, newest first for each key */
 } tenfour_list_options;
 
 TENFOUR_RESULT tenfour_error *tenfour_list_objects(tenfour_client *client, const char *bucket, const tenfour_list_options *options,
                                                    tenfour_listing **listing, tenfour_call *call);
-/* Succeeds when you have it already. */
+/* Also succeeds if you already own the bucket. */
 TENFOUR_RESULT tenfour_error *tenfour_create_bucket(tenfour_client *client, const char *bucket, tenfour_call *call);
-/* Only an empty one. */
+/* The bucket must be empty. */
 TENFOUR_RESULT tenfour_error *tenfour_delete_bucket(tenfour_client *client, const char *bucket, tenfour_call *call);
 TENFOUR_RESULT tenfour_error *tenfour_list_buckets(tenfour_client *client, tenfour_listing **listing, tenfour_call *call);
 

@@ -1,5 +1,5 @@
 /*
- * libtenfour for C++20: the same calls, with owners, `std::span` and exceptions. `tenfour.h` tells what they do.
+ * A C++20 wrapper of libtenfour, with RAII, `std::span` and exceptions. `tenfour.h` documents the behaviour of each call.
  *
  *     tenfour::Client client({.endpoints = {"tcp:127.0.0.1:9100"}, .http = "http://127.0.0.1:9000"});
  *     client.create_bucket("photos");
@@ -8,7 +8,8 @@
  *     std::vector<float> weights(1 << 20);
  *     client.get_into("photos", "weights", std::as_writable_bytes(std::span(weights)));
  *
- * Every failure is a `tenfour::Error`. A `std::stop_token` as the last argument cancels a call.
+ * A failed call throws `tenfour::Error`. A string argument that contains a NUL byte throws `std::invalid_argument`. To make a call cancellable, pass
+ * a `std::stop_token` as its last argument.
  */
 #ifndef TENFOUR_HPP
 #define TENFOUR_HPP
@@ -35,7 +36,7 @@
 
 namespace tenfour {
 
-/* Why a call failed. */
+/* The exception of a failed call. Its fields are those of tenfour_error. */
 class Error : public std::runtime_error {
   public:
     explicit Error(const tenfour_error &error)
@@ -48,7 +49,7 @@ class Error : public std::runtime_error {
     bool is_retryable;
     bool outcome_unknown;
     std::uint64_t needed;
-    std::string code; /* S3's; empty when it was not the gateway that refused */
+    std::string code; /* the S3 error code; empty if there is none */
 };
 
 namespace detail {
@@ -62,9 +63,9 @@ template <auto free> struct Free {
 };
 template <typename T, auto free> using Owned = std::unique_ptr<T, Free<free>>;
 
-/* A text for C. One with a zero byte in it would name something else there. */
+/* Returns a C string. Rejects NUL bytes, because the truncated string would name a different object. */
 inline const char *text(const std::string &text) {
-    if (text.find('\0') != std::string::npos) throw std::invalid_argument("a name with a zero byte in it cannot be told to libtenfour");
+    if (text.find('\0') != std::string::npos) throw std::invalid_argument("a string that contains a NUL byte cannot be passed to libtenfour");
     return text.c_str();
 }
 inline const char *optional(const std::string &given) { return given.empty() ? nullptr : text(given); }
@@ -84,24 +85,27 @@ class Stoppable {
 
 } // namespace detail
 
+/* Client options; see tenfour_client_options. Zero or an empty string selects the default. */
 struct Config {
-    std::vector<std::string> endpoints{}; /* tried in this order */
-    std::string http{};                   /* where calls go when none can be reached; empty: nowhere */
-    std::string access_key{}, secret_key{}; /* empty: those of the environment */
+    std::vector<std::string> endpoints{};   /* gateways, tried in order */
+    std::string http{};                     /* fallback if no endpoint is reachable */
+    std::string access_key{}, secret_key{}; /* default: from the environment */
     std::string session_token{}, region{};
     std::size_t pool_bytes = 0;
-    std::chrono::milliseconds connect_timeout{0}, answer_timeout{0}, patience{0}; /* 0: the defaults of tenfour.h */
+    std::chrono::milliseconds connect_timeout{0}, answer_timeout{0};
+    std::chrono::milliseconds patience{0}; /* an alias of `retry_timeout`, used if that is 0 */
     std::uint32_t attempts = 0;
     bool overwrite = false;
     std::string wire_encryption{};                              /* auto, always or never */
     std::optional<std::array<std::uint8_t, 32>> customer_key{}; /* SSE-C */
+    std::chrono::milliseconds retry_timeout{0};                 /* how long to keep retrying, for example while a gateway restarts */
 };
 
 using Headers = std::map<std::string, std::string>;
 
-/* What is known of an object. */
+/* An object's metadata, and the range that was read. */
 struct Object {
-    std::uint64_t size = 0, start = 0, count = 0; /* of all of it; the first byte that was read, and how many */
+    std::uint64_t size = 0, start = 0, count = 0; /* the whole object's size; the offset and length of the range */
     std::chrono::sys_time<std::chrono::milliseconds> modified;
     std::string etag, version_id, transport;
     Headers headers;
@@ -219,7 +223,7 @@ inline std::vector<Entry> entries(const tenfour_listing &listing) {
     return found;
 }
 
-/* Options of a PUT for C, and the headers that they point to. */
+/* A tenfour_put_options with the header array that it points to. */
 struct Put {
     explicit Put(const PutOptions &options) {
         for (const auto &[name, value] : options.headers) headers.push_back({text(name), text(value)});
@@ -240,7 +244,7 @@ inline tenfour_get_options get(const GetOptions &options) {
 
 } // namespace detail
 
-/* Memory that is used again: an RDMA device gets to know it once. */
+/* Reusable memory, which is registered with the RDMA device only once. */
 class Buffer {
   public:
     std::span<std::byte> bytes() const { return {static_cast<std::byte *>(tenfour_buffer_data(buffer_.get())), tenfour_buffer_size(buffer_.get())}; }
@@ -251,7 +255,7 @@ class Buffer {
     detail::Owned<tenfour_buffer, tenfour_buffer_free> buffer_;
 };
 
-/* An object on its way in parts. One that is not completed is aborted with this. */
+/* A multipart upload. The destructor aborts it unless it was completed. */
 class Upload {
   public:
     Upload(Upload &&) = default;
@@ -259,7 +263,7 @@ class Upload {
     ~Upload() {
         if (upload_) tenfour_error_free(tenfour_upload_abort(upload_.get(), nullptr));
     }
-    /* 1 to 10,000, in any order and from any threads. */
+    /* Uploads part `number` (1 to 10,000). Parts may be uploaded in any order, from several threads. */
     void part(std::uint32_t number, std::span<const std::byte> data, std::stop_token stop = {}) {
         detail::check(tenfour_upload_part(upload_.get(), number, data.data(), data.size(), detail::Stoppable(stop)));
     }
@@ -287,7 +291,7 @@ class View {
     detail::Owned<tenfour_view, tenfour_view_free> view_;
 };
 
-/* An open version of an object, for any number of threads. The destructor closes it in the background. */
+/* An open version of an object. Thread-safe. The destructor closes it in the background. */
 class Handle {
   public:
     std::string_view key() const {
@@ -297,7 +301,7 @@ class Handle {
     }
     const Object &object() const { return object_; }
     std::uint64_t size() const { return object_.size; }
-    /* mapped, rdma-read, request, unpinned or closed. */
+    /* Returns the current read mode: mapped, rdma-read, request, unpinned or closed. */
     std::string_view mode() const { return tenfour_handle_mode(handle_.get()); }
 
     /* Like pread: returns less than the size of `into` only at the end of the object. */
@@ -306,13 +310,13 @@ class Handle {
         detail::check(tenfour_handle_read(handle_.get(), offset, into.data(), into.size(), &count, detail::Stoppable(stop)));
         return count;
     }
-    /* Up to `size` bytes, without a copy if the object is mapped. */
+    /* Returns up to `size` bytes, without a copy if the object is mapped. */
     View view(std::uint64_t offset = 0, std::size_t size = std::dynamic_extent, std::stop_token stop = {}) const {
         tenfour_view *view = nullptr;
         detail::check(tenfour_handle_view(handle_.get(), offset, size, &view, detail::Stoppable(stop)));
         return View(view);
     }
-    /* Loads the object for one-sided reads, or throws the reason why that is impossible. */
+    /* Loads the object for one-sided reads, or throws an Error with the code OneSidedUnavailable. */
     void load(std::stop_token stop = {}) { detail::check(tenfour_handle_load(handle_.get(), detail::Stoppable(stop))); }
     /* Waits until the gateway has released the version. */
     void close(std::stop_token stop = {}) { detail::check(tenfour_handle_close(handle_.get(), detail::Stoppable(stop))); }
@@ -324,7 +328,7 @@ class Handle {
     Object object_;
 };
 
-/* A client of one cluster, for any number of threads. */
+/* A client of one cluster. Thread-safe. */
 class Client {
   public:
     explicit Client(const Config &config) {
@@ -342,7 +346,7 @@ class Client {
         options.pool_bytes = config.pool_bytes;
         options.connect_timeout_ms = static_cast<std::uint32_t>(config.connect_timeout.count());
         options.answer_timeout_ms = static_cast<std::uint32_t>(config.answer_timeout.count());
-        options.patience_ms = static_cast<std::uint32_t>(config.patience.count());
+        options.patience_ms = static_cast<std::uint32_t>((config.retry_timeout.count() ? config.retry_timeout : config.patience).count());
         options.attempts = config.attempts;
         options.overwrite = config.overwrite;
         options.wire_encryption = detail::optional(config.wire_encryption);
@@ -352,7 +356,7 @@ class Client {
         client_.reset(client);
     }
 
-    /* What carries calls now: verbs, shm, tcp or http. */
+    /* Returns the current transport: verbs, shm, tcp or http. */
     std::string transport() const {
         const char *name = nullptr;
         detail::check(tenfour_client_transport(client_.get(), &name, nullptr));
@@ -365,7 +369,7 @@ class Client {
         detail::check(tenfour_buffer_new(client_.get(), size, &buffer));
         return Buffer(buffer);
     }
-    /* Memory of a GPU, for calls to name: nothing but a GPU can look at its bytes. */
+    /* Wraps GPU memory, so that it can be passed to calls. The host must not dereference the buffer's bytes. */
     Buffer of_device(void *device, std::size_t size) {
         tenfour_buffer *buffer = nullptr;
         detail::check(tenfour_buffer_of_device(client_.get(), device, size, &buffer));
@@ -381,7 +385,7 @@ class Client {
         return detail::object(object);
     }
 
-    /* Reads to the beginning of `into`; `count` of what is returned says how many bytes. */
+    /* Reads into the start of `into`. The result's `count` is the number of bytes read. */
     Object get_into(const std::string &bucket, const std::string &key, std::span<std::byte> into, const GetOptions &options = {},
                     std::stop_token stop = {}) {
         tenfour_object *object = nullptr;
@@ -391,7 +395,7 @@ class Client {
         return detail::object(object);
     }
 
-    /* All of it, whatever its size. */
+    /* Reads an object, or a range of it, into a new vector. */
     std::vector<std::byte> get(const std::string &bucket, const std::string &key, const GetOptions &options = {}, std::stop_token stop = {}) {
         std::vector<std::byte> bytes(std::size_t{64} << 10);
         for (;;) {
@@ -405,7 +409,7 @@ class Client {
         }
     }
 
-    /* The same calls by themselves. What they are given must stay until the future is ready. */
+    /* Asynchronous versions of `put` and `get_into`. The memory must stay valid until the future is ready. */
     std::future<void> start_put(const std::string &bucket, const std::string &key, std::span<const std::byte> data, const PutOptions &options = {}) {
         const detail::Put put(options);
         return start([&](tenfour_call *call) {
@@ -482,7 +486,7 @@ class Client {
         return Upload(upload);
     }
 
-    /* Hands on every entry, page by page. */
+    /* Calls `take` for each entry in order, and fetches pages as needed. */
     void list(const std::string &bucket, const ListOptions &options, const std::function<void(const Entry &)> &take, std::stop_token stop = {}) {
         std::string token;
         do {
@@ -493,9 +497,9 @@ class Client {
             c.start_after = detail::optional(options.start_after);
             c.token = detail::optional(token);
             c.versions = options.versions;
-            tenfour_listing *told = nullptr;
-            detail::check(tenfour_list_objects(client_.get(), detail::text(bucket), &c, &told, detail::Stoppable(stop)));
-            const detail::Owned<tenfour_listing, tenfour_listing_free> listing(told);
+            tenfour_listing *page = nullptr;
+            detail::check(tenfour_list_objects(client_.get(), detail::text(bucket), &c, &page, detail::Stoppable(stop)));
+            const detail::Owned<tenfour_listing, tenfour_listing_free> listing(page);
             for (const Entry &entry : detail::entries(*listing)) take(entry);
             token = detail::string(listing->next);
         } while (!token.empty());
@@ -503,9 +507,9 @@ class Client {
     void create_bucket(const std::string &bucket) { detail::check(tenfour_create_bucket(client_.get(), detail::text(bucket), nullptr)); }
     void delete_bucket(const std::string &bucket) { detail::check(tenfour_delete_bucket(client_.get(), detail::text(bucket), nullptr)); }
     std::vector<Entry> buckets() {
-        tenfour_listing *told = nullptr;
-        detail::check(tenfour_list_buckets(client_.get(), &told, nullptr));
-        const detail::Owned<tenfour_listing, tenfour_listing_free> listing(told);
+        tenfour_listing *page = nullptr;
+        detail::check(tenfour_list_buckets(client_.get(), &page, nullptr));
+        const detail::Owned<tenfour_listing, tenfour_listing_free> listing(page);
         return detail::entries(*listing);
     }
 
@@ -513,12 +517,12 @@ class Client {
     template <typename Begin> static std::future<void> start(Begin begin) {
         auto promise = std::make_unique<std::promise<void>>();
         std::future<void> done = promise->get_future();
-        const auto tell = [](void *context, tenfour_error *error) {
+        const auto on_done = [](void *context, tenfour_error *error) {
             const std::unique_ptr<std::promise<void>> promise(static_cast<std::promise<void> *>(context));
             if (error) promise->set_exception(std::make_exception_ptr(Error(error)));
             else promise->set_value();
         };
-        const detail::Owned<tenfour_call, tenfour_call_free> call(tenfour_call_new(tell, promise.get()));
+        const detail::Owned<tenfour_call, tenfour_call_free> call(tenfour_call_new(on_done, promise.get()));
         detail::check(begin(call.get()));
         promise.release();
         return done;

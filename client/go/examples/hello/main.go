@@ -1,6 +1,6 @@
-// Hello stores an object and reads it back, with a deadline, into memory that is used again.
+// Hello stores an object and reads it back into a reusable buffer, with a deadline.
 //
-//	tenfour up --rdma      # in another terminal; it prints the keys, which are to be exported here
+//	tenfour up --rdma      # in another terminal; export the keys that it prints
 //	go run ./examples/hello tcp:127.0.0.1:9100
 //	go run ./examples/hello http://127.0.0.1:9000
 package main
@@ -30,7 +30,7 @@ func main() {
 }
 
 func hello(address string) error {
-	// AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY have the keys.
+	// Credentials come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
 	config := tenfour.Config{Endpoints: []string{address}}
 	if strings.HasPrefix(address, "http") {
 		config = tenfour.Config{HTTP: address}
@@ -61,12 +61,12 @@ func hello(address string) error {
 		return err
 	}
 	if !bytes.Equal(buffer.Bytes()[:object.Count], weights) {
-		return errors.New("other weights came back")
+		return errors.New("the weights that were read differ from the stored ones")
 	}
 	fmt.Printf("%d bytes of step %s, over %s\n", object.Count, object.Headers["x-amz-meta-step"], object.Transport)
 
 	if _, err := client.ReadObject(ctx, bucket, "step-2", nil); !errors.Is(err, tenfour.NotFound) {
-		return fmt.Errorf("step-2 should not be there: %v", err)
+		return fmt.Errorf("expected NotFound for step-2, got %v", err)
 	}
 	err = client.ListObjects(ctx, bucket, nil, func(entry tenfour.Entry) error {
 		fmt.Printf("%s: %d bytes\n", entry.Key, entry.Size)

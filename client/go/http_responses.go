@@ -17,10 +17,10 @@ import (
 	"time"
 )
 
-// nvme is the polynomial of CRC-64/NVME, reversed.
+// nvme is the table for CRC-64/NVME, from its reversed polynomial.
 var nvme = crc64.MakeTable(0x9a6c9329ac4bc9b5)
 
-// kinds of S3's codes; others are InvalidRequest.
+// kindOfCode maps S3 error codes to kinds. All other codes are InvalidRequest.
 var kindOfCode = map[string]Kind{
 	"NoSuchKey": NotFound, "NoSuchVersion": NotFound, "NoSuchBucket": NotFound, "NoSuchUpload": NotFound, "NotFound": NotFound,
 	"AccessDenied": AccessDenied, "InvalidAccessKeyId": AccessDenied, "SignatureDoesNotMatch": AccessDenied, "RequestTimeTooSkewed": AccessDenied,
@@ -29,38 +29,38 @@ var kindOfCode = map[string]Kind{
 	"InternalError": Server, "InsufficientStorage": Server,
 }
 
-// codes of answers that say none: to a HEAD, or of something between the gateway and here.
+// codeOfStatus supplies a code for error responses that have none: those to HEAD requests, and those of proxies.
 var codeOfStatus = map[int]string{
 	304: "NotModified", 401: "AccessDenied", 403: "AccessDenied", 404: "NoSuchKey", 408: "RequestTimeout", 412: "PreconditionFailed",
 	416: "InvalidRange", 429: "SlowDown", 503: "ServiceUnavailable",
 }
 
-type told struct {
+type errorBody struct {
 	Code, Message string
 }
 
-func (told told) failure() *Error {
-	kind, isKnown := kindOfCode[told.Code]
+func (parsed errorBody) failure() *Error {
+	kind, isKnown := kindOfCode[parsed.Code]
 	if !isKnown {
 		kind = InvalidRequest
 	}
-	isUnknown := told.Code == "InternalError"
-	return &Error{Kind: kind, Code: told.Code, Text: told.Code + ": " + told.Message, Retryable: kind == Busy || isUnknown, OutcomeUnknown: isUnknown}
+	isUnknown := parsed.Code == "InternalError"
+	return &Error{Kind: kind, Code: parsed.Code, Text: parsed.Code + ": " + parsed.Message, Retryable: kind == Busy || isUnknown, OutcomeUnknown: isUnknown}
 }
 
-// refusal is what an answer other than a success says.
-func refusal(response *http.Response) *Error {
+// responseError converts an error response to an Error.
+func responseError(response *http.Response) *Error {
 	text, _ := io.ReadAll(io.LimitReader(response.Body, 64<<10))
-	var said told
-	isOfS3 := xml.Unmarshal(text, &said) == nil && said.Code != ""
+	var parsed errorBody
+	isOfS3 := xml.Unmarshal(text, &parsed) == nil && parsed.Code != ""
 	if !isOfS3 {
-		said = told{codeOfStatus[response.StatusCode], response.Status}
-		if said.Code == "" && response.StatusCode >= 500 {
-			said.Code = "InternalError"
+		parsed = errorBody{codeOfStatus[response.StatusCode], response.Status}
+		if parsed.Code == "" && response.StatusCode >= 500 {
+			parsed.Code = "InternalError"
 		}
 	}
-	failure := said.failure()
-	// A gateway that says so did nothing. Something between may have lost it in the middle of the request.
+	failure := parsed.failure()
+	// A gateway's own 503 means that nothing was applied. A proxy may send one after it has forwarded the request.
 	failure.OutcomeUnknown = failure.OutcomeUnknown || response.StatusCode == http.StatusServiceUnavailable && !isOfS3
 	return failure
 }
@@ -70,8 +70,8 @@ func date(text string) time.Time {
 	return when.UTC()
 }
 
-// isKept tells whether a header of an answer is one that was stored beside the object.
-func isKept(name string) bool {
+// isStoredHeader reports whether a response header is one that is stored with the object.
+func isStoredHeader(name string) bool {
 	switch name {
 	case "content-type", "cache-control", "content-disposition", "content-encoding", "content-language", "expires", "x-amz-storage-class",
 		"x-amz-tagging-count", "x-amz-object-lock-mode", "x-amz-object-lock-retain-until-date", "x-amz-object-lock-legal-hold":
@@ -80,7 +80,7 @@ func isKept(name string) bool {
 	return strings.HasPrefix(name, "x-amz-meta-")
 }
 
-// objectOf is what the headers of an answer say.
+// objectOf parses an object's metadata from response headers.
 func objectOf(response *http.Response) *Object {
 	object := &Object{
 		Size:      response.ContentLength,
@@ -93,15 +93,15 @@ func objectOf(response *http.Response) *Object {
 	if when, err := http.ParseTime(response.Header.Get("Last-Modified")); err == nil {
 		object.Modified = when.UTC()
 	}
-	// bytes 2-4/10
+	// Content-Range has the form "bytes 2-4/10".
 	if parts := strings.FieldsFunc(response.Header.Get("Content-Range"), func(next rune) bool { return strings.ContainsRune(" -/", next) }); len(parts) == 4 {
 		object.Start, _ = strconv.ParseInt(parts[1], 10, 64)
 		object.Size, _ = strconv.ParseInt(parts[3], 10, 64)
 	}
 	for name, values := range response.Header {
-		if name = strings.ToLower(name); isKept(name) {
+		if name = strings.ToLower(name); isStoredHeader(name) {
 			value := values[0]
-			// Text beyond ASCII comes as one word.
+			// Non-ASCII values arrive as an RFC 2047 encoded word.
 			if text, err := new(mime.WordDecoder).Decode(value); err == nil {
 				value = text
 			}
@@ -111,14 +111,14 @@ func objectOf(response *http.Response) *Object {
 	return object
 }
 
-// isWrong tells whether a whole object is not what its checksum says. Others that S3 knows are not looked at.
-func isWrong(response *http.Response, object *Object, data []byte) bool {
+// failsChecksum reports whether data is a whole object that does not match its CRC-64/NVME. Other checksum algorithms are not verified.
+func failsChecksum(response *http.Response, object *Object, data []byte) bool {
 	value, err := base64.StdEncoding.DecodeString(response.Header.Get("x-amz-checksum-crc64nvme"))
 	isOfAll := response.Header.Get("x-amz-checksum-type") != "COMPOSITE" && object.Count == object.Size
 	return err == nil && len(value) == 8 && isOfAll && binary.BigEndian.Uint64(value) != crc64.Checksum(data, nvme)
 }
 
-// item is one element of a listing, whatever it is.
+// item is any child element of a listing response.
 type item struct {
 	XMLName                      xml.Name
 	Key, VersionId, ETag, Prefix string
@@ -133,7 +133,7 @@ type listed struct {
 	Items                                                     []item `xml:",any"`
 }
 
-// entries are those of a page, in order.
+// entries returns the page's entries, sorted by key and then newest first.
 func (page *listed) entries() ([]Entry, error) {
 	found := make([]Entry, 0, len(page.Items))
 	for _, item := range page.Items {
@@ -170,7 +170,7 @@ func (page *listed) entries() ([]Entry, error) {
 	return found, nil
 }
 
-// read has the XML of an answer taken apart.
+// read returns a response handler that decodes the XML body.
 func read(into interface{}) func(*http.Response) error {
 	return func(response *http.Response) error {
 		text, err := io.ReadAll(response.Body)
