@@ -1,6 +1,6 @@
-"""Trains a small model on images of a bucket, saves a checkpoint, and resumes from it.
+"""Trains a small model on images from a bucket, saves a checkpoint, and resumes from it.
 
-tenfour up --rdma      # in another terminal; it prints the keys, which are to be exported here
+tenfour up --rdma      # in another terminal; export the keys that it prints
 pip install torch numpy
 python3 train.py tcp:127.0.0.1:9100
 python3 train.py http://127.0.0.1:9000
@@ -18,7 +18,7 @@ SIDE = 16
 
 
 def decode(key, data):
-    """An image, and its label: here the first half of them are dark."""
+    """Returns an image and its label, which is 1 for the dark images."""
     return data.view(SIDE * SIDE) / 255, float(key.endswith(("0", "1", "2", "3", "4")))
 
 
@@ -28,7 +28,7 @@ def model_and_optimizer():
 
 
 def main(address):
-    # AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY have the keys.
+    # Credentials come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
     client = tenfour.Client(http=address) if address.startswith("http") else tenfour.Client(address)
     client.create_bucket(BUCKET)
     for number in range(100):

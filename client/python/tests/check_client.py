@@ -613,6 +613,8 @@ def http_is_taken_only_when_it_was_named(world):
     with tenfour.Client(http=nobody, patience=0, attempts=1, **world.keys) as client:
         raises(tenfour.Unreachable, client.head_object, BUCKET, "k")
     assert "patience" in str(raises(ValueError, tenfour.Client, nowhere, patience=-1, **world.keys))
+    raises(ValueError, tenfour.Client, nowhere, retry_timeout=-1, **world.keys)
+    raises(tenfour.Unreachable, tenfour.Client, nowhere, retry_timeout=0, patience=-1, **world.keys)
     with tenfour.Client([nowhere], http=world.cluster.http, **world.keys) as client:
         assert client.transport == "http"
         assert client.put_object(BUCKET, "fallback", b"x").transport == "http"

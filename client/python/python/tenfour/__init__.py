@@ -1,4 +1,4 @@
-"""Client of tenfour, an erasure-coded S3 object store: S3 over RDMA into memory that you own, and over HTTP where there is no RDMA.
+"""Client for tenfour, an erasure-coded S3 object store. Transfers objects over RDMA directly to and from your memory, and falls back to HTTP.
 
 >>> import tenfour
 >>> client = tenfour.Client("shm:/run/tenfour/gateway-1.s3", http="http://127.0.0.1:9000")
@@ -10,7 +10,7 @@ b'hello'
 >>> array = client.get_object_numpy("photos", "step-1")
 >>> client.get_object_into("photos", "step-1", array)
 
-Waiting releases Python's global lock, Ctrl-C ends it, and one client serves any number of threads.
+A client is thread-safe. Calls release the GIL while they wait, and Ctrl-C interrupts them.
 """
 
 from ._async import AsyncClient, AsyncObjectHandle
@@ -64,5 +64,5 @@ __all__ = [
 
 
 def transports() -> dict[str, str | None]:
-    """What this build knows to carry calls, each with the reason why this machine cannot use it, or ``None`` if it can."""
+    """Maps each transport of this build to ``None`` if it is usable on this machine, or else to the reason why it is not."""
     return dict(_transports())

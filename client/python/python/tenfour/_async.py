@@ -1,4 +1,4 @@
-"""The client for ``asyncio``: the same calls, to be awaited. Each runs on a thread, where it waits without Python's lock."""
+"""The ``asyncio`` client. Each call runs on a worker thread, which waits with the GIL released."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ __all__ = ["AsyncClient", "AsyncObjectHandle"]
 
 P = ParamSpec("P")
 T = TypeVar("T")
-# A cancelled read into memory of the caller may go on for so long to its end. Then its connection is closed, which others share.
+# Seconds that a cancelled read into the caller's memory may take to finish. After that, the shared connection is closed to stop it.
 INTO_MEMORY_S = 5.0
 
 
@@ -34,14 +34,15 @@ def _awaited(
 
 
 class AsyncClient:
-    """Awaits the calls of a :class:`tenfour.Client`, which goes on serving threads too.
+    """The methods of a :class:`tenfour.Client` as coroutines. The wrapped client, ``client``, can still be used from threads.
 
     >>> async with await AsyncClient.connect("tcp:10.0.0.4:9100") as client:
     ...     bodies = await asyncio.gather(*(client.get_object("photos", key) for key in keys))
 
-    A call that is cancelled, by a timeout for instance, is given up before ``CancelledError`` is raised: nothing touches its memory any more. If it
-    was about to change something, the error's ``__cause__`` is :class:`tenfour.OutcomeUnknown`: the change was made as a whole or not at all.
-    ``calls`` is how many run at once; others wait for their turn, and do nothing when they are cancelled before it.
+    A cancelled call, for example after a timeout, stops accessing its memory before ``CancelledError`` is raised. If it was a write or a delete, the
+    error's ``__cause__`` is :class:`tenfour.OutcomeUnknown`: the change was applied either completely or not at all.
+
+    At most ``calls`` calls run concurrently. The others wait, and have no effect if they are cancelled while waiting.
     """
 
     def __init__(self, client: Client, *, calls: int = 64) -> None:
@@ -107,13 +108,13 @@ class AsyncClient:
     def list_objects(
         self, bucket: str, prefix: str = "", *, delimiter: str = "", start_after: str | None = None
     ) -> AsyncIterator[Listing]:
-        """As :meth:`tenfour.Client.list_objects`, for ``async for``."""
+        """Like :meth:`tenfour.Client.list_objects`, for ``async for``."""
         return self._each(self.client.list_objects(bucket, prefix, delimiter=delimiter, start_after=start_after))
 
     def list_object_versions(
         self, bucket: str, prefix: str = "", *, delimiter: str = "", start_after: str | None = None
     ) -> AsyncIterator[Version]:
-        """As :meth:`tenfour.Client.list_object_versions`, for ``async for``."""
+        """Like :meth:`tenfour.Client.list_object_versions`, for ``async for``."""
         return self._each(
             self.client.list_object_versions(bucket, prefix, delimiter=delimiter, start_after=start_after)
         )
@@ -139,9 +140,9 @@ class AsyncClient:
                         cancellation.cancel()
                         await asyncio.wait([running])
                 except asyncio.CancelledError:
-                    # Once more: it is to end at once.
+                    # A second cancellation skips the grace period.
                     ends_within = 0.0
-            # Nobody else looks at it.
+            # Retrieve the exception, so that asyncio does not log it as unhandled.
             running.exception()
             if changes:
                 text = "the call was cancelled in flight: the change was applied either completely or not at all"
@@ -149,7 +150,7 @@ class AsyncClient:
             raise
 
     async def aclose(self) -> None:
-        """Ends the connection, and the threads; calls that run go on to their end."""
+        """Waits for the calls in progress, then stops the threads and closes the connection."""
         await asyncio.to_thread(self._threads.shutdown)
         await asyncio.to_thread(self.client.close)
 
@@ -163,7 +164,7 @@ class AsyncClient:
 
 
 class AsyncObjectHandle:
-    """Awaits the calls of a :class:`tenfour.ObjectHandle`. ``handle`` is the synchronous one."""
+    """The methods of a :class:`tenfour.ObjectHandle` as coroutines. ``handle`` is the wrapped handle."""
 
     def __init__(self, client: AsyncClient, handle: ObjectHandle) -> None:
         self._client = client

@@ -1,4 +1,4 @@
-"""The client: names, types and defaults around the compiled half."""
+"""The synchronous client: the public names, types and defaults around the extension module."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from .errors import Error, PreconditionFailed
 if TYPE_CHECKING:
     import numpy
 
-    # Type checkers bring it along; Python itself has it from 3.12 on.
+    # Type checkers provide this module; the standard library has Buffer only from Python 3.12.
     from typing_extensions import Buffer
 
 __all__ = ["BatchRead", "Bucket", "Client", "ItemRead", "Listing", "ObjectInfo", "Read", "Stored", "Version"]
 
 META = "x-amz-meta-"
 VERSION_ID = "x-amz-version-id"
-# An object that is replaced while it is read is read again so often.
+# Maximum number of restarts of a read whose object is replaced while it is read.
 REPLACED_MAX = 5
 PAGE_KEYS = 1000
 BATCH_ITEMS_MAX = 1024
@@ -51,20 +51,20 @@ class PutManyOptions(TypedDict, total=False):
 
 
 class Array(Protocol):
-    """Arrays, also those whose dtype the buffer protocol has no word for."""
+    """A NumPy-compatible array, including one whose dtype the buffer protocol cannot describe."""
 
     @property
     def __array_interface__(self) -> dict[str, Any]: ...
 
 
 class DeviceArray(Protocol):
-    """Arrays that may lie on a GPU, as PyTorch, CuPy and JAX have them."""
+    """An array that supports DLPack, such as those of PyTorch, CuPy and JAX. It may be on a GPU."""
 
     def __dlpack_device__(self) -> tuple[Any, Any]: ...
 
 
 class CudaArray(Protocol):
-    """The same, as Numba has them."""
+    """A GPU array with the CUDA Array Interface, such as those of Numba."""
 
     @property
     def __cuda_array_interface__(self) -> dict[str, Any]: ...
@@ -72,38 +72,38 @@ class CudaArray(Protocol):
 
 @dataclass(frozen=True)
 class ObjectInfo:
-    """What is known of an object."""
+    """An object's metadata."""
 
     size: int
-    """Bytes."""
+    """Size in bytes."""
     etag: str
     modified: datetime
     metadata: dict[str, str] = field(default_factory=dict)
     """User metadata, without the prefix ``x-amz-meta-``."""
     headers: dict[str, str] = field(default_factory=dict)
-    """Standard headers that were stored with it, such as ``content-type``; its storage class, lock and number of tags, where it has them."""
+    """Stored headers, such as ``content-type``, and the storage class, object lock and tag count if the object has them."""
     version_id: str | None = None
-    """Which version it is, where the bucket keeps versions."""
+    """``None`` if the bucket is not versioned."""
 
     @property
     def encryption(self) -> str | None:
-        """``AES256`` (SSE-S3) or ``aws:kms`` (SSE-KMS); ``None`` when the cluster has no key for it: in plain text, or with SSE-C."""
+        """``AES256`` (SSE-S3), ``aws:kms`` (SSE-KMS), or ``None`` if the object is unencrypted or uses SSE-C."""
         return self.headers.get(METHOD)
 
 
 @dataclass(frozen=True)
 class Read:
-    """What was read into a buffer."""
+    """The result of :meth:`Client.get_object_into`."""
 
     count: int
-    """Bytes, from the beginning of the buffer."""
+    """Number of bytes written to the start of the buffer."""
     object: ObjectInfo
     start: int
-    """The first byte of the object that was read."""
+    """Offset in the object of the first byte read."""
     transport: str
-    """What carried it to the gateway: ``verbs``, ``shm``, ``tcp`` or ``http``."""
+    """Transport between the client and the gateway: ``verbs``, ``shm``, ``tcp`` or ``http``."""
     fabric: str
-    """What carried it between gateway and nodes, as far as the gateway tells; ``direct`` if the nodes wrote to this client."""
+    """Transport between the gateway and the storage nodes, if it is reported; ``direct`` if the nodes wrote to this client."""
 
 
 @dataclass(frozen=True)
@@ -113,7 +113,7 @@ class ItemRead:
     offset: int
     count: int
     start: int
-    """The first byte of the object that was read."""
+    """Offset in the object of the first byte read."""
     object: ObjectInfo
 
 
@@ -130,18 +130,18 @@ class BatchRead:
 
 @dataclass(frozen=True)
 class Stored:
-    """An object is durable and visible."""
+    """The result of a successful write. The object is durable and visible."""
 
     etag: str
     transport: str
     fabric: str
     version_id: str | None = None
-    """What the new version is called, where the bucket keeps versions."""
+    """The new version's id, or ``None`` if the bucket is not versioned."""
 
 
 @dataclass(frozen=True)
 class Bucket:
-    """A bucket that the user sees."""
+    """An entry of :meth:`Client.list_buckets`."""
 
     name: str
     created: datetime
@@ -169,47 +169,46 @@ class Version:
     version_id: str | None = None
     is_latest: bool = False
     is_marker: bool = False
-    """The object was deleted; there are no bytes."""
+    """Whether this is a delete marker, which has no data."""
     size: int | None = None
     etag: str | None = None
     modified: datetime | None = None
 
 
 class Client:
-    """A client of one cluster, for one user, with one connection, on which any number of threads may make calls at once.
+    """A client of one cluster, for one user. It is thread-safe, and all threads share its connection.
 
-    ``endpoints`` are gateways, tried in order: ``verbs:10.0.0.4:9100``, ``shm:/run/tenfour/gateway-1.s3``, ``tcp:10.0.0.4:9100``. Those that
-    this machine or build cannot use are passed over. With ``http`` (such as ``http://10.0.0.4:9000``) calls go over HTTP when no gateway
-    can be reached by RDMA, as long as a connection takes more than a second to make, or when there are no endpoints; without it they never do.
+    A client can be pickled, for example by ``multiprocessing`` or a ``DataLoader``. The copy connects with the same arguments. The pickle contains
+    any keys that were passed as arguments; keys from the environment are read from it again.
 
-    The keys are taken from ``AWS_ACCESS_KEY_ID`` and ``AWS_SECRET_ACCESS_KEY``, the region from ``AWS_REGION`` or ``AWS_DEFAULT_REGION``,
-    when they are not given. Temporary credentials have a ``session_token`` too, which is taken from ``AWS_SESSION_TOKEN`` when the access key
-    comes from there. When they expire, calls are refused: make another client, with new ones, before.
-
-    ``pool_bytes`` is memory of the client's own, which becomes resident as it is used. Over ``verbs``, objects of at least
-    ``zero_copy_from`` bytes go between the store and your memory without a copy; for that your memory is registered with the device on
-    the way and kept so for some seconds, at most ``kept_bytes`` of it. A kept object cannot be resized meanwhile;
-    :meth:`release_registrations` lets go of all.
-
-    Objects of more than ``part_bytes`` (5 MiB to 5 GiB, which is as much as can be sent at once) are uploaded in parts of that size, which
-    are sent again when their gateway dies. Their ETag is S3's for such objects, and ends in the number of parts.
-
-    A call is given up when it was not answered for ``answer_timeout`` seconds, and for one more for every 256 KiB that it moves. One that
-    failed, but may succeed later, is made again for ``patience`` seconds, so that it survives the restart of a gateway; when that
-    takes longer, it is made ``attempts`` times in all. With ``attempts=1`` no call is made again. A connection has ``connect_timeout``
-    seconds for each endpoint, and before anybody has answered there is no more patience than that: the address may be wrong. A PUT or
-    DELETE without a condition whose outcome is unknown is made again only with ``overwrite``; else it raises
-    :class:`tenfour.OutcomeUnknown`.
-
-    Over ``verbs``, ``traffic_class`` marks the packets of the connection, in both directions: DSCP and ECN, by default those that guides for
-    RoCE make lossless.
-
-    ``wire_encryption`` says whether connections are encrypted: by default over ``tcp`` between hosts, and wherever the gateway wants it. With
-    ``always`` there can be no ``http``. With a ``customer_key`` of 32 bytes (SSE-C) they always are, and all objects are stored and read by that
-    key, which the cluster does not keep.
-
-    A client can be pickled, as ``multiprocessing`` and ``DataLoader`` do: what comes of it connects anew with the same arguments. Keys that
-    were given are among them; those of the environment are taken from there again.
+    :param endpoints: Gateways, tried in order: ``verbs:10.0.0.4:9100``, ``shm:/run/tenfour/gateway-1.s3``, ``tcp:10.0.0.4:9100``. Transports that
+        this machine or build cannot use are skipped.
+    :param http: An S3 URL, such as ``http://10.0.0.4:9000``. It is used if there are no endpoints, or while none connects within a second. Without
+        it, HTTP is never used.
+    :param access_key: Defaults to ``AWS_ACCESS_KEY_ID``.
+    :param secret_key: Defaults to ``AWS_SECRET_ACCESS_KEY``.
+    :param session_token: For temporary credentials. Defaults to ``AWS_SESSION_TOKEN`` if the access key comes from the environment too. Credentials
+        are not refreshed: create a new client before they expire.
+    :param region: Defaults to ``AWS_REGION``, ``AWS_DEFAULT_REGION`` or ``us-east-1``.
+    :param pool_bytes: Size of the client's buffer pool, which becomes resident as it is used.
+    :param zero_copy_from: Over ``verbs``, objects of at least this size are transferred without a copy, by registering your memory with the device.
+    :param kept_bytes: Maximum size of the memory that stays registered for a few seconds after a call. Registered memory cannot be resized; see
+        :meth:`release_registrations`.
+    :param part_bytes: Larger objects are stored with a multipart upload, in parts of this size (5 MiB to 5 GiB). Parts are retried if their gateway
+        fails. As in S3, the ETag of such an object ends in the number of parts.
+    :param connect_timeout: Seconds allowed for connecting to each endpoint.
+    :param answer_timeout: Seconds to wait for a response, plus one second per 256 KiB transferred.
+    :param attempts: Maximum number of attempts of a call; retries within ``retry_timeout`` do not count. 1 disables retries.
+    :param retry_timeout: Seconds for which a failing call is retried, for example while a gateway restarts; 60 by default. Until the client has
+        reached a gateway, this is capped at ``connect_timeout``, so that a wrong address fails quickly.
+    :param patience: An alias of ``retry_timeout``, used if that is ``None``.
+    :param overwrite: Also retry an unconditional PUT or DELETE whose outcome is unknown, instead of raising :class:`tenfour.OutcomeUnknown`. This is
+        safe if no other client writes the same keys.
+    :param traffic_class: The DSCP and ECN bits of ``verbs`` packets, in both directions. The default is the class that RoCE guides make lossless.
+    :param wire_encryption: ``auto`` encrypts ``tcp`` connections between hosts, and any connection for which the gateway requires it. ``always``
+        cannot be combined with ``http``.
+    :param customer_key: A 32-byte SSE-C key for all objects that the client stores and reads. The cluster does not store it. Implies
+        ``wire_encryption="always"``.
     """
 
     def __init__(
@@ -228,6 +227,7 @@ class Client:
         connect_timeout: float = 10.0,
         answer_timeout: float = 120.0,
         attempts: int = 5,
+        retry_timeout: float | None = None,
         patience: float = 60.0,
         overwrite: bool = False,
         traffic_class: int = 106,
@@ -235,6 +235,8 @@ class Client:
         customer_key: bytes | None = None,
     ) -> None:
         endpoints = [endpoints] if isinstance(endpoints, str) else list(endpoints)
+        if retry_timeout is not None:
+            patience = retry_timeout
         self._given: dict[str, Any] = {
             "endpoints": endpoints,
             "http": http,
@@ -282,9 +284,9 @@ class Client:
         _CLIENTS.add(self)
 
     def in_this_process(self) -> Client:
-        """This client; in a child after a fork, where it cannot be used, one that is made with the same arguments, once.
+        """Returns this client or, in a forked child, where it cannot be used, a client with the same arguments that is created once.
 
-        For objects that are made before workers are forked, such as the ``Dataset`` of a ``DataLoader``: ``self.client.in_this_process().get_object(…)``.
+        Use it in objects that are created before workers are forked, such as a ``Dataset``: ``self.client.in_this_process().get_object(…)``.
         """
         if self._process == os.getpid():
             return self
@@ -296,15 +298,15 @@ class Client:
         return functools.partial(type(self), **self._given), ()
 
     def create_bucket(self, bucket: str) -> None:
-        """Creates a bucket, which belongs to you; succeeds when you have it already."""
+        """Creates a bucket. Also succeeds if you already own it."""
         self._native.create_bucket(bucket)
 
     def delete_bucket(self, bucket: str) -> None:
-        """Removes a bucket without objects; uploads in progress go with it."""
+        """Deletes an empty bucket, and aborts its multipart uploads."""
         self._native.delete_bucket(bucket)
 
     def list_buckets(self) -> list[Bucket]:
-        """The buckets that you see, by name."""
+        """Returns the buckets that are visible to the user, sorted by name."""
         return [Bucket(name, _time(created)) for name, created in self._native.list_buckets()]
 
     def put_object(
@@ -321,14 +323,18 @@ class Client:
         headers: Mapping[str, str] | None = None,
         encryption: Encryption | None = None,
     ) -> Stored:
-        """Stores any object with the buffer protocol (``bytes``, ``bytearray``, ``memoryview``, ``mmap``, arrays) that is in one piece, or an
-        array on a GPU: one of PyTorch, CuPy, JAX or Numba, or a capsule of DLPack.
+        """Stores an object. When the call returns, the object is durable and visible.
 
-        When it returns, the object is durable and visible. ``if_match`` is an ETag, or ``*`` for any. ``mode`` says how the bytes travel
-        over RDMA: the client writes them (``push``), the gateway reads them (``pull``), or whichever suits their size. Leave the memory
-        as it is until the call returns. ``headers`` are others that S3 keeps with an object, such as ``cache-control``, ``x-amz-tagging``,
-        ``x-amz-storage-class`` and ``x-amz-object-lock-…``. ``encryption`` is ``AES256`` (SSE-S3), ``aws:kms`` (SSE-KMS with the default key) or
-        a :class:`tenfour.KmsKey`; without it the bucket's default holds.
+        :param data: A contiguous buffer (``bytes``, ``bytearray``, ``memoryview``, ``mmap``, an array), or a GPU array of PyTorch, CuPy, JAX or
+            Numba, or a DLPack capsule. Do not modify it during the call.
+        :param metadata: User metadata, without the prefix ``x-amz-meta-``.
+        :param if_match: Store only if the existing object has this ETag; ``*`` matches any object.
+        :param only_if_absent: Store only if the key does not exist.
+        :param mode: Over RDMA, whether the client writes the data (``push``) or the gateway reads it (``pull``). ``auto`` chooses by size.
+        :param headers: Other headers that S3 stores with an object, such as ``cache-control``, ``x-amz-tagging``, ``x-amz-storage-class`` and
+            ``x-amz-object-lock-…``.
+        :param encryption: ``AES256`` (SSE-S3), ``aws:kms`` (SSE-KMS with the default key) or a :class:`tenfour.KmsKey`. Defaults to the bucket's
+            setting.
         """
         stored_headers = _stored_headers(metadata, content_type, headers, encryption)
         memory = _numpy.as_memory(data)
@@ -344,10 +350,10 @@ class Client:
         if_match: str | None = None,
         version_id: str | None = None,
     ) -> bytes:
-        """The bytes of an object, or those from ``start`` to before ``stop``: always of one version, which ``version_id`` may name.
+        """Returns an object's data, or the range ``[start:stop]`` of it. All of it comes from one version, which ``version_id`` may select.
 
-        Negative numbers count from the end, as in a slice; the object's size is then asked for first. An empty range is refused
-        (:class:`tenfour.InvalidRequest`), as S3 has none.
+        Negative offsets count from the end, as in a slice, and cost an extra request for the object's size. S3 has no empty ranges, so an empty
+        range raises :class:`tenfour.InvalidRequest`.
         """
 
         def read(start: int, stop: int | None, if_match: str | None) -> bytes:
@@ -366,17 +372,16 @@ class Client:
         if_match: str | None = None,
         version_id: str | None = None,
     ) -> Read:
-        """Reads an object, or its bytes from ``start`` to before ``stop``, as :meth:`get_object` has them, to the beginning of a buffer.
+        """Like :meth:`get_object`, but reads into the start of ``buffer``.
 
-        The buffer is any writable object with the buffer protocol that is in one piece (``bytearray``, ``memoryview``, an array of either
-        order: bytes go to memory as it lies), or an array on a GPU. One that is too small raises :class:`tenfour.BufferTooSmall`. After an error it holds
-        nothing in particular. Leave it alone until the call returns.
+        ``buffer`` is a writable, contiguous buffer or array, which is filled in memory order, or a GPU array. If it is too small, the call raises
+        :class:`tenfour.BufferTooSmall`. Do not access it during the call. After an error, its contents are unspecified.
         """
         memory = _numpy.as_memory(buffer)
 
         def read(start: int, stop: int | None, if_match: str | None) -> Read:
-            count, told = self._native.get_into(bucket, key, memory, start, stop, if_match, version_id)
-            return Read(count, _object_info(told), told[4][0], told[5], told[6])
+            count, response = self._native.get_into(bucket, key, memory, start, stop, if_match, version_id)
+            return Read(count, _object_info(response), response[4][0], response[5], response[6])
 
         return self._read_part(bucket, key, (start, stop), if_match, version_id, read)
 
@@ -389,7 +394,7 @@ class Client:
         version_id: str | None,
         read: Callable[[int, int | None, str | None], T],
     ) -> T:
-        """Reads from a place to before another; those that count from the end are looked up, and belong to the object that was found."""
+        """Resolves negative offsets against the object's size, and reads the range from the version that had this size."""
         start, stop = part
         if start >= 0 and (stop is None or stop >= 0):
             return read(start, stop, if_match)
@@ -401,7 +406,7 @@ class Client:
             except PreconditionFailed:
                 if if_match or replaced == REPLACED_MAX:
                     raise
-        raise AssertionError("the last round returns or raises")
+        raise AssertionError("the last attempt returns or raises")
 
     def put_object_numpy(
         self,
@@ -416,10 +421,10 @@ class Client:
         mode: Literal["auto", "push", "pull"] = "auto",
         encryption: Encryption | None = None,
     ) -> Stored:
-        """Stores an array with its dtype, shape and order, which are kept as user metadata.
+        """Stores an array, with its dtype, shape and order as user metadata.
 
-        Arrays in one piece, of C or F order, are sent from where they lie; others are copied first, and stored in C order. Arrays of
-        references (dtype ``object``) raise ``TypeError``.
+        C- and Fortran-contiguous arrays are sent in place. Others are copied first, and stored in C order. Arrays of references (dtype ``object``)
+        raise ``TypeError``.
         """
         array, described = _numpy.describe(array)
         return self.put_object(
@@ -437,13 +442,13 @@ class Client:
     def get_object_numpy(
         self, bucket: str, key: str, *, version_id: str | None = None
     ) -> numpy.ndarray[Any, Any]:
-        """The array that was stored, with its dtype, shape and order; of any other object its bytes, one-dimensional, as ``uint8``.
+        """Returns a stored array, with its dtype, shape and order. Any other object is returned as a one-dimensional ``uint8`` array.
 
-        Raises ``ValueError`` when what is stored beside the object describes no array of its size.
+        Raises ``ValueError`` if the object's metadata does not describe an array of its size.
         """
         for replaced in range(REPLACED_MAX + 1):
-            first, told = self._native.first(bucket, key, version_id)
-            info = _object_info(told)
+            first, response = self._native.first(bucket, key, version_id)
+            info = _object_info(response)
             array: numpy.ndarray[Any, Any]
             array, memory = _numpy.restore(info.metadata, info.size)
             memory[: len(first)] = memoryview(first)
@@ -456,7 +461,7 @@ class Client:
             except PreconditionFailed:
                 if replaced == REPLACED_MAX:
                     raise
-        raise AssertionError("the last round returns or raises")
+        raise AssertionError("the last attempt returns or raises")
 
     @overload
     def get_many(self, bucket: str, items: Iterable[Item], *, return_exceptions: Literal[False] = False) -> list[bytes]: ...
@@ -466,7 +471,7 @@ class Client:
         """Reads any number of objects, up to 1,024 per request, and returns their bytes in order.
 
         An item is a key, or ``(key, start, stop)``; ``(key, -n, None)`` selects the last ``n`` bytes. A batch is not a snapshot: each key is read and
-        authorized by itself. The first failed item's error is raised, or, with ``return_exceptions``, each error takes its item's place.
+        authorized separately. The first failed item's error is raised, or, with ``return_exceptions``, each error takes its item's place.
         """
         results: list[bytes | Error] = []
         for (key, start, stop), outcome in self._get_small_items(bucket, items):
@@ -501,7 +506,7 @@ class Client:
     def put_many(self, bucket: str, objects: Objects, *, return_exceptions: bool = False, **options: Unpack[PutManyOptions]) -> list[Any]:
         """Stores any number of objects from host memory, up to 1,024 per request. ``objects`` is a mapping of keys to data, or pairs of them.
 
-        A batch is not a transaction: each object is committed by itself. The first failed object's error is raised after its request, and later
+        A batch is not a transaction: each object is committed separately. The first failed object's error is raised after its request, and later
         requests are not sent. With ``return_exceptions``, each error takes its object's place instead. The results have no ``version_id``.
         """
         if unknown_options := options.keys() - PutManyOptions.__annotations__.keys():
@@ -546,23 +551,22 @@ class Client:
         return [_to_handle(handle) for handle in _native.open_prefix(self._native, bucket, prefix, one_sided)]
 
     def head_object(self, bucket: str, key: str, *, version_id: str | None = None) -> ObjectInfo:
-        """What is known of an object, or of one of its versions."""
+        """Returns the metadata of an object, or of one of its versions."""
         return _object_info(self._native.head(bucket, key, version_id))
 
     def delete_object(
         self, bucket: str, key: str, *, if_match: str | None = None, version_id: str | None = None
     ) -> None:
-        """Removes an object; succeeds when there is none, unless ``if_match`` wants one.
+        """Deletes an object. Deleting a missing object succeeds, unless ``if_match`` is set.
 
-        Where the bucket keeps versions, they stay, and a delete marker says that the object is gone. ``version_id`` removes that version (or
-        marker) for ever.
+        In a versioned bucket, this adds a delete marker and keeps the versions. With ``version_id``, it permanently deletes that version or marker.
         """
         self._native.delete(bucket, key, if_match, version_id)
 
     def list_objects(
         self, bucket: str, prefix: str = "", *, delimiter: str = "", start_after: str | None = None
     ) -> Iterator[Listing]:
-        """Keys in order, and common prefixes up to the next ``delimiter``, fetched page by page as they are asked for."""
+        """Yields objects and, with a ``delimiter``, common prefixes, in key order. Pages are fetched lazily."""
         token = None
         while True:
             objects, prefixes, token = self._native.list(
@@ -577,34 +581,36 @@ class Client:
     def list_object_versions(
         self, bucket: str, prefix: str = "", *, delimiter: str = "", start_after: str | None = None
     ) -> Iterator[Version]:
-        """Versions and delete markers in the order of keys, the newest of a key first, fetched page by page as they are asked for."""
+        """Yields versions and delete markers in key order, newest first for each key. Pages are fetched lazily."""
         token = None
         while True:
             entries, token = self._native.list_versions(bucket, prefix, delimiter, start_after, token, PAGE_KEYS)
-            for key, told in entries:
-                yield Version(key, *told[:5], _time(told[5])) if told else Version(key)
+            for key, response in entries:
+                yield Version(key, *response[:5], _time(response[5])) if response else Version(key)
             if token is None:
                 return
 
     @property
     def transport(self) -> str:
-        """What carries calls now: ``verbs``, ``shm``, ``tcp`` or ``http``."""
+        """The current transport: ``verbs``, ``shm``, ``tcp`` or ``http``."""
         return self._native.transport()
 
     def counters(self) -> dict[str, int]:
-        """What became of your memory, since the client was made.
+        """Returns statistics on how your memory was transferred since the client was created.
 
-        ``zero_copy_transfers`` and ``zero_copy_bytes``: what an RDMA device moved from or to it, as it was granted; ``copied_bytes``:
-        what was copied, once; ``registrations`` with a device; ``held_bytes``: what the client holds now.
+        - ``zero_copy_transfers``, ``zero_copy_bytes``: transfers in which an RDMA device accessed your memory directly.
+        - ``copied_bytes``: bytes that were copied instead.
+        - ``registrations``: memory registrations with a device.
+        - ``held_bytes``: bytes of your memory that the client currently holds.
         """
         return dict(self._native.counters())
 
     def release_registrations(self) -> None:
-        """Lets go of memory that is kept registered for the next call; what a call works in stays until it is through."""
+        """Releases the cached memory registrations. Memory that a call is using is released when that call ends."""
         self._native.release_registrations()
 
     def close(self) -> None:
-        """Ends the connection. A second time does nothing."""
+        """Closes the connection. Closing a closed client does nothing."""
         self._native.close()
 
     def __enter__(self) -> Client:
@@ -620,7 +626,7 @@ _CLIENTS: weakref.WeakSet[Client] = weakref.WeakSet()
 
 
 def _leave_to_parent() -> None:
-    """A gateway takes a process that was killed for alive as long as a child has its connections open."""
+    """Closes the inherited connections in a forked child. While they are open, the gateway cannot detect that the parent has died."""
     for client in _CLIENTS:
         for descriptor in client._native.left_to_parent():
             os.close(descriptor)
@@ -695,8 +701,8 @@ def _to_handle(native: NativeHandle) -> ObjectHandle:
     return ObjectHandle(native, bucket, key, _object_info(description))
 
 
-def _object_info(told: Any) -> ObjectInfo:
-    size, etag, modified, stored = told[:4]
+def _object_info(response: Any) -> ObjectInfo:
+    size, etag, modified, stored = response[:4]
     metadata = {name[len(META) :]: value for name, value in stored if name.startswith(META)}
     headers = {name: value for name, value in stored if not name.startswith(META)}
     version_id = headers.pop(VERSION_ID, None)
@@ -708,7 +714,7 @@ def _time(milliseconds: int) -> datetime:
 
 
 def _close_all() -> None:
-    """What lives until the interpreter ends, as the file systems that fsspec keeps do, would wait there for threads that wait for it."""
+    """Closes the remaining clients, such as those that fsspec caches. Dropping them during interpreter shutdown would deadlock with their threads."""
     for client in list(_CLIENTS):
         if client._process == os.getpid():
             client.close()

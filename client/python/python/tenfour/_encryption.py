@@ -1,4 +1,4 @@
-"""How an object is to be encrypted where it is stored, as the headers of S3 say it."""
+"""Server-side encryption options, and their S3 request headers."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ class KmsKey:
 
     id: str
     context: Mapping[str, str] | None = None
-    """What the key service is told of the object, and has to be told again to read it."""
+    """The encryption context, which the key service binds to the object's data key."""
     bucket_key: bool = False
-    """Objects of the bucket share questions to the key service."""
+    """Whether to use a bucket key, which reduces requests to the key service."""
 
 
 Encryption: TypeAlias = Literal["AES256", "aws:kms"] | KmsKey
 
 
 def headers_of(encryption: Encryption | None) -> list[tuple[str, str]]:
-    """The headers of a request that stores an object."""
+    """Returns the headers that request this encryption in a PUT."""
     if encryption is None:
         return []
     if not isinstance(encryption, KmsKey):

@@ -12,7 +12,7 @@ _Page = tuple[list[tuple[str, int, str, int]], list[str], str | None]
 _Version = tuple[str, bool, bool, int, str, int]
 _VersionPage = tuple[list[tuple[str, _Version | None]], str | None]
 _Counters = list[tuple[str, int]]
-# In the class below, `list` is a method.
+# Aliases for NativeClient, whose method `list` shadows the built-in.
 _Strings = list[str]
 _Numbers = list[int]
 _Headers = list[tuple[str, str]]

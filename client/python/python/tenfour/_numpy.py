@@ -1,10 +1,9 @@
-"""NumPy arrays as objects: the bytes of the array as they lie in memory, and beside them what they mean.
+"""Stores NumPy arrays as objects: the array's raw memory is the data, and user metadata describes it.
 
-Three entries of user metadata say it: ``numpy-dtype`` (NumPy's own description of a dtype, as JSON), ``numpy-shape`` (comma-separated)
-and ``numpy-order`` (``C`` or ``F``). Whoever reads the object by other means finds the plain bytes.
+The entries are ``numpy-dtype`` (NumPy's description of the dtype, as JSON), ``numpy-shape`` (comma-separated) and ``numpy-order`` (``C`` or ``F``).
 
-What comes back from a store is not trusted: a dtype is never evaluated or unpickled, one that holds references is refused, and shape and
-size must agree before memory is made.
+Stored metadata is not trusted: a dtype is never evaluated or unpickled, dtypes that hold references are rejected, and the shape must match the
+object's size before memory is allocated.
 """
 
 from __future__ import annotations
@@ -19,11 +18,11 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from numpy import ndarray
 
-__all__ = ["as_bytes", "as_memory", "describe", "refuse_masked", "restore"]
+__all__ = ["as_bytes", "as_memory", "describe", "reject_masked", "restore"]
 
 DTYPE, SHAPE, ORDER = "numpy-dtype", "numpy-shape", "numpy-order"
 DIMENSIONS_MAX = 64
-# Byte order, kind, length, and the unit of a time; names of an extension's types.
+# PLAIN matches a byte order, kind, length and time unit. NAMED matches the name of an extension type.
 PLAIN = re.compile(r"[<>|=]?[A-Za-z][0-9]*(\[[0-9A-Za-z]+\])?")
 NAMED = re.compile(r"[A-Za-z0-9_]+")
 
@@ -37,9 +36,9 @@ def numpy() -> Any:
 
 
 def describe(array: Any) -> tuple[Any, dict[str, str]]:
-    """An array of the same elements in one piece, and the metadata for it. Copies only what is not in one piece."""
+    """Returns the array, copied if it is not contiguous, and the metadata that describes it."""
     np = numpy()
-    refuse_masked(array)
+    reject_masked(array)
     array = np.asarray(array)
     described = _describe_dtype(array.dtype)
     if array.flags.c_contiguous:
@@ -52,13 +51,13 @@ def describe(array: Any) -> tuple[Any, dict[str, str]]:
     return array, {DTYPE: described, SHAPE: shape, ORDER: order}
 
 
-def refuse_masked(array: Any) -> None:
+def reject_masked(array: Any) -> None:
     if isinstance(array, numpy().ma.MaskedArray):
         raise TypeError("masked arrays are not supported: store the data and the mask separately")
 
 
 def as_bytes(array: Any) -> Any:
-    """The memory of an array in one piece, as bytes in the order in which they lie: a view, no copy."""
+    """Returns a flat ``uint8`` view of a contiguous array, in memory order."""
     np = numpy()
     if array.nbytes == 0:
         return np.empty(0, np.uint8)
@@ -75,7 +74,7 @@ def as_memory(buffer: Any) -> Any:
             return buffer
     if hasattr(buffer, "__array_interface__"):
         np = numpy()
-        refuse_masked(buffer)
+        reject_masked(buffer)
         if isinstance(buffer, np.ndarray):
             if buffer.dtype.hasobject or buffer.dtype.kind == "T":
                 raise TypeError(f"an array of dtype {buffer.dtype} holds references, not values, and cannot be used as a buffer")
@@ -85,7 +84,7 @@ def as_memory(buffer: Any) -> Any:
 
 
 def restore(metadata: Mapping[str, str], size: int) -> tuple[ndarray[Any, Any], Any]:
-    """An empty array as the metadata describes it, and its memory as bytes. Without a description: ``size`` numbers of 8 bits."""
+    """Allocates the array that the metadata describes, by default ``size`` elements of ``uint8``. Returns it with a view of its bytes."""
     np = numpy()
     if DTYPE not in metadata:
         array = np.empty(size, np.uint8)
@@ -113,9 +112,9 @@ def _describe_dtype(dtype: Any) -> str:
     if dtype.type.__module__.split(".")[0] == "numpy":
         description = np.lib.format.dtype_to_descr(dtype)
     else:
-        # An extension's own, such as bfloat16: it is known by its name wherever the extension is imported.
+        # An extension type, such as bfloat16. NumPy resolves its name in any process that has imported the extension.
         description = {"name": dtype.name}
-    if _is_of_one_machine(dtype):
+    if _is_machine_dependent(dtype):
         raise TypeError(
             f"elements of dtype {dtype} have a machine-dependent representation: convert them first, for instance to float64"
         )
@@ -138,18 +137,18 @@ def _restore_dtype(text: str) -> Any:
     if dtype.hasobject or dtype.kind == "T":
         raise ValueError(f"the stored dtype {text!r} holds references and cannot be restored")
     if dtype.itemsize == 0:
-        # NumPy takes "S0" for "S1" when it makes an array: one of memory that nothing is read into.
+        # NumPy allocates "S0" as "S1", which would expose uninitialized memory.
         raise ValueError(f"elements of the stored dtype {text!r} have size zero and cannot be restored")
-    if _is_of_one_machine(dtype):
+    if _is_machine_dependent(dtype):
         raise ValueError(f"the stored dtype {text!r} is machine-dependent and cannot be restored")
     return dtype
 
 
-def _is_of_one_machine(dtype: Any) -> bool:
-    """Whether it holds floating-point numbers of more than 64 bits, which each kind of processor has in a way of its own."""
+def _is_machine_dependent(dtype: Any) -> bool:
+    """Returns whether the dtype contains floats of more than 64 bits, whose format depends on the processor."""
     base = dtype.base
     if base.fields:
-        return any(_is_of_one_machine(inner[0]) for inner in base.fields.values())
+        return any(_is_machine_dependent(inner[0]) for inner in base.fields.values())
     return bool((base.kind == "f" and base.itemsize > 8) or (base.kind == "c" and base.itemsize > 16))
 
 
@@ -160,7 +159,7 @@ def _matching(pattern: re.Pattern[str], text: Any) -> str:
 
 
 def _tuples(described: Any) -> Any:
-    """JSON knows no tuples: the fields of a structure are some, and so is a type with a shape."""
+    """Restores the tuples that JSON turned into lists: the fields of a structured dtype, and subarray types."""
     if not isinstance(described, list):
         return _matching(PLAIN, described)
     if all(isinstance(field, list) for field in described):

@@ -1,6 +1,6 @@
-"""What calls raise.
+"""Exceptions.
 
-Arguments that make no sense raise Python's own ``TypeError``, ``ValueError`` and ``BufferError``; everything else is an :class:`Error`.
+Invalid arguments raise the built-in ``TypeError``, ``ValueError`` and ``BufferError``. Every other failure is an :class:`Error`.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ __all__ = [
 
 
 class Error(Exception):
-    """A call failed.
+    """Base class of all errors of the store and the network.
 
-    ``code`` is S3's code when the gateway said no, else ``None``; ``is_retryable`` whether the same call can succeed later. The client
-    has made its own tries before (``attempts``).
+    ``code`` is the S3 error code, or ``None`` if there is none. ``is_retryable`` is true if the same call may succeed later; the client has already
+    used up its own retries (``retry_timeout``, ``attempts``).
     """
 
     code: str | None
@@ -37,40 +37,40 @@ class Error(Exception):
 
 
 class NotFound(Error):
-    """There is no such bucket, object or version."""
+    """The bucket, object or version does not exist."""
 
 
 class AccessDenied(Error):
-    """This user may not do that, or is not who it says."""
+    """Permission was denied, or the credentials are invalid."""
 
 
 class PreconditionFailed(Error):
-    """The object is not as the call wants it to be (``if_match``, ``only_if_absent``), or a handle's version is gone (``StaleHandle``)."""
+    """``if_match`` or ``only_if_absent`` was not satisfied, or a handle's version is gone (``StaleHandle``)."""
 
 
 class InvalidRequest(Error):
-    """The request, or this client's configuration, makes no sense there; also a range that an object does not have."""
+    """The request or the client's configuration is invalid, for example a range outside the object."""
 
 
 class BufferTooSmall(InvalidRequest, ValueError):
-    """More bytes are to be read than the buffer has room for. Nothing is known of what the buffer holds."""
+    """The data does not fit in the buffer. The buffer's contents are unspecified."""
 
 
 class Unreachable(Error):
-    """No gateway can be reached, or the connection broke and nothing happened."""
+    """No gateway is reachable, or the connection failed before the call had any effect."""
 
 
 class Busy(Error):
-    """The gateway, or this client's registered memory, has no room now."""
+    """The gateway is overloaded, or the client's buffer pool is exhausted."""
 
 
 class OutcomeUnknown(Error):
-    """The connection broke on the way: the change was made as a whole or not at all. Read it back, or make it again."""
+    """The connection failed, and the change was applied either completely or not at all. Read the object to check, or repeat the call."""
 
 
 class Corrupt(Error):
-    """The bytes that arrived, here or at the gateway, are not those that were sent, as when another thread wrote to the buffer meanwhile."""
+    """Data was corrupted in transit, for example because another thread modified the buffer during the call."""
 
 
 class ProtocolError(Error):
-    """The other end is no gateway that knows this user, or breaks the protocol."""
+    """The peer violated the protocol, or is not a gateway that knows this user."""

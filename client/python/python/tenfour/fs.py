@@ -300,7 +300,7 @@ class File(AbstractBufferedFile):  # type: ignore[misc, unused-ignore]
         with self._spool, _file_errors(self.path):
             if size > IN_MEMORY_BYTES:
                 self._spool.flush()
-                # Not closed here: over an RDMA device the client may keep it a little longer.
+                # The mapping is not closed here, because its RDMA registration may still be cached.
                 content = mmap.mmap(self._spool.fileno(), size, access=mmap.ACCESS_READ)
                 self.fs.client.put_object(bucket, key, content, only_if_absent="x" in self.mode)
             else:
