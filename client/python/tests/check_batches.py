@@ -64,6 +64,61 @@ def long_batches_are_split(world):
 
 
 @check
+def iterators_may_reuse_their_buffers(world):
+    def refill(buffer, view):
+        for number in range(5):
+            buffer[:] = DATA[number : number + 24]
+            yield f"reused/{number}", view(buffer)
+
+    def resize():
+        buffer = bytearray()
+        for number in range(5):
+            buffer += DATA[number : number + 24]
+            yield f"reused/{number}", buffer
+            buffer.clear()
+
+    class Lazy(dict):
+        def items(self):
+            return refill(bytearray(24), memoryview)
+
+    def ranges():
+        item = ["reused/0", 0, 0]
+        for start in range(3):
+            item[1:] = start, start + 2
+            yield item
+
+    def assert_stored(objects):
+        keys = [f"reused/{number}" for number in range(5)]
+        world.client.put_many(BUCKET, dict.fromkeys(keys, b""))
+        assert len(world.client.put_many(BUCKET, objects)) == 5
+        assert world.client.get_many(BUCKET, keys) == [DATA[number : number + 24] for number in range(5)]
+
+    views = [
+        lambda buffer: buffer,
+        lambda buffer: memoryview(buffer).toreadonly(),
+        lambda buffer: np.frombuffer(buffer, np.int32).reshape((2, 3), order="F"),
+        lambda buffer: np.frombuffer(buffer, "M8[s]"),
+    ]
+    for view in views:
+        assert_stored(refill(bytearray(24), view))
+    for limit in 0, 50:
+        with mock.patch.object(tenfour._client, "BATCH_COPY_BYTES_MAX", limit):
+            assert_stored(refill(bytearray(24), memoryview))
+    assert_stored(resize())
+    assert_stored(Lazy())
+    assert world.client.get_many(BUCKET, ranges()) == [DATA[start : start + 2] for start in range(3)]
+    raises(BufferError, world.client.put_many, BUCKET, iter([("reused/0", np.zeros(8)[::2])]))
+    raises(TypeError, world.client.put_many, BUCKET, iter([("reused/0", "text")]))
+
+
+@check
+def the_last_object_with_a_key_wins(world):
+    for client in world.clients.values():
+        assert len(client.put_many(BUCKET, [("twice", DATA), ("between", b""), ("twice", b"last")])) == 3
+        assert client.get_object(BUCKET, "twice") == b"last"
+
+
+@check
 def items_fail_separately(world):
     for name, client in world.clients.items():
         key = f"items/{name}"

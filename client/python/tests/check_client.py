@@ -502,6 +502,33 @@ def workers_read_however_they_are_started(world):
 
 
 @check
+def workers_wait_for_a_gateway_as_their_parent_would(world):
+    def fail_twice(*arguments):
+        attempts.append(arguments)
+        if len(attempts) <= 2:
+            raise tenfour.Unreachable("the gateway is restarting")
+        return native_client(*arguments)
+
+    native_client = client_module.NativeClient
+    with world.client("tcp", retry_timeout=0) as impatient, world.client("tcp", attempts=1) as once:
+        pickles = [pickle.dumps(client) for client in (world.clients["tcp"], impatient, once)]
+    with mock.patch.object(client_module, "NativeClient", fail_twice):
+        attempts = []
+        with pickle.loads(pickles[0]) as worker:
+            assert worker.transport == "tcp" and len(attempts) == 3
+        for pickled in pickles[1:]:
+            attempts = []
+            raises(tenfour.Unreachable, pickle.loads, pickled)
+
+    # Over HTTP, it is the first call that waits.
+    nobody = f"http://127.0.0.1:{harness.free_port()}"
+    with tenfour.Client(http=nobody, connect_timeout=0.01, retry_timeout=1, attempts=2, **world.keys) as parent, pickle.loads(pickle.dumps(parent)) as worker:
+        started = time.monotonic()
+        raises(tenfour.Unreachable, worker.list_buckets)
+        assert time.monotonic() - started >= 1
+
+
+@check
 def calls_are_awaited(world):
     async def there_and_back(client, name, number):
         key, data = f"awaited/{name}/{number:03}", pattern(number, number * 1000)

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import atexit
+import contextlib
 import functools
 import os
+import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -17,7 +19,7 @@ from . import _native, _numpy
 from ._encryption import METHOD, Encryption, headers_of
 from ._handle import ObjectHandle
 from ._native import NativeClient, NativeHandle
-from .errors import Error, PreconditionFailed
+from .errors import Error, PreconditionFailed, Unreachable
 
 if TYPE_CHECKING:
     import numpy
@@ -33,11 +35,13 @@ VERSION_ID = "x-amz-version-id"
 REPLACED_MAX = 5
 PAGE_KEYS = 1000
 BATCH_ITEMS_MAX = 1024
+# Limit of the data that put_many copies for one request.
+BATCH_COPY_BYTES_MAX = 64 << 20
 
 T = TypeVar("T")
 Item: TypeAlias = str | tuple[str, int | None, int | None]
 """A key, or a key with the ``start`` and ``stop`` of a range."""
-Objects: TypeAlias = "Mapping[str, Buffer | Array] | Iterable[tuple[str, Buffer | Array]]"
+Objects: TypeAlias = "Mapping[str, Buffer | Array | DeviceArray] | Iterable[tuple[str, Buffer | Array | DeviceArray]]"
 
 
 class PutManyOptions(TypedDict, total=False):
@@ -291,11 +295,11 @@ class Client:
         if self._process == os.getpid():
             return self
         if self._of_child is None or self._of_child._process != os.getpid():
-            self._of_child = type(self)(**self._given)
+            self._of_child = _reconnect(type(self), self._given)
         return self._of_child
 
     def __reduce__(self) -> tuple[Callable[[], Client], tuple[()]]:
-        return functools.partial(type(self), **self._given), ()
+        return functools.partial(_reconnect, type(self), self._given), ()
 
     def create_bucket(self, bucket: str) -> None:
         """Creates a bucket. Also succeeds if you already own it."""
@@ -325,7 +329,7 @@ class Client:
     ) -> Stored:
         """Stores an object. When the call returns, the object is durable and visible.
 
-        :param data: A contiguous buffer (``bytes``, ``bytearray``, ``memoryview``, ``mmap``, an array), or a GPU array of PyTorch, CuPy, JAX or
+        :param data: A contiguous buffer (``bytes``, ``bytearray``, ``memoryview``, ``mmap``, an array, a tensor), or a GPU array of PyTorch, CuPy, JAX or
             Numba, or a DLPack capsule. Do not modify it during the call.
         :param metadata: User metadata, without the prefix ``x-amz-meta-``.
         :param if_match: Store only if the existing object has this ETag; ``*`` matches any object.
@@ -490,7 +494,7 @@ class Client:
         for batch in _batches(_to_ranges(items)):
             yield from zip(batch, _native.get_many(self._native, bucket, batch))
 
-    def get_many_into(self, bucket: str, items: Iterable[Item], buffer: Buffer | Array) -> BatchRead:
+    def get_many_into(self, bucket: str, items: Iterable[Item], buffer: Buffer | Array | DeviceArray) -> BatchRead:
         """Reads up to 1,024 items, as in :meth:`get_many`, into one buffer in host memory, packed without padding.
 
         An item's error is returned in its place, including :class:`tenfour.BufferTooSmall` for an item that does not fit in the rest of the buffer.
@@ -508,14 +512,16 @@ class Client:
 
         A batch is not a transaction: each object is committed separately. The first failed object's error is raised after its request, and later
         requests are not sent. With ``return_exceptions``, each error takes its object's place instead. The results have no ``version_id``.
+
+        As in a loop of :meth:`put_object`, the last of several objects with the same key wins, and an iterator may refill one buffer for each object.
+        To allow for that, mutable buffers are copied unless ``objects`` is a ``dict``, a ``list`` or a ``tuple``.
         """
         if unknown_options := options.keys() - PutManyOptions.__annotations__.keys():
             raise TypeError(f"put_many() got an unexpected keyword argument {min(unknown_options)!r}")
         only_if_absent = options.pop("only_if_absent", False)
         headers = _stored_headers(**options)  # type: ignore[misc, call-arg, unused-ignore]
-        pairs = objects.items() if isinstance(objects, Mapping) else objects
         results: list[Stored | Error] = []
-        for batch in _batches((key, _numpy.as_memory(data)) for key, data in pairs):
+        for batch in _put_batches(objects):
             outcomes = _native.put_many(self._native, bucket, batch, headers, only_if_absent)
             stored = [outcome if isinstance(outcome, Error) else Stored(*outcome) for outcome in outcomes]
             results += stored if return_exceptions else _raise_first_error(stored, (key for key, _ in batch))
@@ -535,7 +541,7 @@ class Client:
     def open_many(self, bucket: str, keys: Iterable[str], *, one_sided: bool = False, return_exceptions: bool) -> list[ObjectHandle | Error]: ...
     def open_many(self, bucket: str, keys: Iterable[str], *, one_sided: bool = False, return_exceptions: bool = False) -> list[Any]:
         """Opens objects concurrently. If one fails, closes the others and raises its error, unless ``return_exceptions`` is set."""
-        keys = _to_list(keys)
+        keys = list(_reject_string(keys))
         outcomes = _native.open_many(self._native, bucket, keys, one_sided)
         handles = [outcome if isinstance(outcome, Error) else _to_handle(outcome) for outcome in outcomes]
         try:
@@ -635,6 +641,23 @@ def _leave_to_parent() -> None:
 os.register_at_fork(after_in_child=_leave_to_parent)
 
 
+def _reconnect(client_class: type[Client], arguments: dict[str, Any]) -> Client:
+    """Creates a client for another process. Its addresses are not in doubt, so it waits for a restarting gateway as long as the original would."""
+    if arguments["attempts"] <= 1:
+        return client_class(**arguments)
+    if arguments["http"] is not None:
+        # This client is created even if no gateway is up. The retries of its first call are capped at connect_timeout.
+        return client_class(**{**arguments, "connect_timeout": max(arguments["connect_timeout"], arguments["patience"])})
+    deadline = time.monotonic() + arguments["patience"]
+    while True:
+        try:
+            return client_class(**arguments)
+        except Unreachable:
+            if time.monotonic() >= deadline:
+                raise
+            time.sleep(0.1)
+
+
 def _given(name: str, value: str | None, variable: str) -> str:
     value = value or os.environ.get(variable)
     if not value:
@@ -656,14 +679,14 @@ def _stored_headers(
     return stored
 
 
-def _to_list(items: Iterable[T]) -> list[T]:
+def _reject_string(items: Iterable[T]) -> Iterable[T]:
     if isinstance(items, str):
         raise TypeError("expected a list of keys, not a single string")
-    return list(items)
+    return items
 
 
 def _to_ranges(items: Iterable[Item]) -> list[tuple[str, int, int | None]]:
-    return [(item, 0, None) if isinstance(item, str) else _to_range(item) for item in _to_list(items)]
+    return [(item, 0, None) if isinstance(item, str) else _to_range(item) for item in _reject_string(items)]
 
 
 def _to_range(item: tuple[str, int | None, int | None]) -> tuple[str, int, int | None]:
@@ -681,6 +704,34 @@ def _batches(items: Iterable[T]) -> Iterator[list[T]]:
     iterator = iter(items)
     while batch := list(islice(iterator, BATCH_ITEMS_MAX)):
         yield batch
+
+
+def _put_batches(objects: Objects) -> Iterator[list[tuple[str, Any]]]:
+    """Splits objects into requests. Each request must be complete before the next one is taken, which may modify its buffers."""
+    # Any other iterable or mapping may produce its values on demand, in a buffer that it reuses.
+    is_lazy = type(objects) not in (dict, list, tuple)
+    batch: dict[str, Any] = {}
+    copied_bytes = 0
+    for key, data in objects.items() if isinstance(objects, Mapping) else objects:
+        # The objects of one request are committed in no particular order.
+        if key in batch:
+            yield list(batch.items())
+            batch, copied_bytes = {}, 0
+        batch[key] = _numpy.as_memory(data)
+        is_full = len(batch) == BATCH_ITEMS_MAX
+        if is_lazy and not is_full and not isinstance(data, bytes):
+            # The last object of a request needs no copy. The extension module rejects what is not a contiguous buffer.
+            is_full = True
+            with contextlib.suppress(TypeError), memoryview(batch[key]) as view:
+                if view.contiguous and copied_bytes + view.nbytes <= BATCH_COPY_BYTES_MAX:
+                    batch[key] = view.tobytes("A")
+                    copied_bytes += view.nbytes
+                    is_full = False
+        if is_full:
+            yield list(batch.items())
+            batch, copied_bytes = {}, 0
+    if batch:
+        yield list(batch.items())
 
 
 def _raise_first_error(results: list[T], keys: Iterable[str]) -> list[T]:

@@ -106,8 +106,7 @@ class SafetensorsFile:
         # The client reads into host and CUDA memory. Other devices get a copy.
         tensor = torch.empty(info.shape, dtype=getattr(torch, dtype_name), device=device if device.type == "cuda" else "cpu")
         if info.size:
-            memory = tensor.reshape(-1).view(torch.uint8)
-            self.handle.read_into(info.offset, memory if memory.is_cuda else memory.numpy())
+            self.handle.read_into(info.offset, tensor.reshape(-1).view(torch.uint8))
         return tensor.to(device)
 
     def read_into(self, name: str, buffer: Any) -> None:
