@@ -3,10 +3,14 @@
     python3 client/python/tests/check_torch.py tcp:127.0.0.1:9100
 """
 
+import logging
 import os
+import random
 import sys
 import tempfile
 import warnings
+import zipfile
+from pathlib import Path
 from unittest import mock
 
 import harness
@@ -17,10 +21,17 @@ import torch
 import torch.distributed.checkpoint as checkpoint
 from harness import check
 from torch import distributed, multiprocessing
+from torch.distributed.checkpoint._extension import ZStandard
+from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 from torch.distributed.tensor import Shard, distribute_tensor, init_device_mesh
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, Dataset, Subset
 
 BUCKET = "check-torch"
+DTYPES = [torch.float32, torch.float64, torch.bfloat16, torch.float8_e4m3fn, torch.complex64, torch.int64, torch.uint16, torch.uint8, torch.bool]
+# `released_state()`, as the CheckpointWriter of release d580d240 stored it under the key "released/original". be64bb09 has the same format.
+RELEASED_CHECKPOINT = Path(__file__).with_name("released_checkpoint.zip")
+# PyTorch logs a traceback whenever it falls back to the metadata of a rank.
+logging.disable(logging.WARNING)
 
 
 def connected(address):
@@ -83,16 +94,102 @@ def small_objects_are_read_in_one_batch(client, address):
     harness.raises(tenfour.NotFound, dataset.__getitems__, [0, 1])
 
 
+class PlainDataset(Dataset):
+    """The reference for MapDataset."""
+
+    def __init__(self, contents, transform):
+        self.items = list(contents.items())
+        self.transform = transform
+
+    def __len__(self):
+        return len(self.items)
+
+    def __getitem__(self, index):
+        key, content = self.items[index]
+        tensor = torch.tensor(list(content), dtype=torch.uint8)
+        return tensor if self.transform is None else self.transform(key, tensor)
+
+
+class Labelled:
+    def __getitem__(self, index):
+        return super().__getitem__(index), index
+
+
+class Doubled:
+    def __len__(self):
+        return 2 * super().__len__()
+
+    def __getitem__(self, index):
+        return super().__getitem__(index // 2)
+
+
+def augmented(key, data):
+    return key, data + torch.rand(1), torch.is_grad_enabled()
+
+
+@check
+def data_sets_match_a_plain_one(client, address):
+    generator = random.Random(1)
+    contents = {f"plain/{number:02}": generator.randbytes(generator.choice([0, 1, 7, 300])) for number in range(20)}
+    client.put_many(BUCKET, contents)
+
+    def epoch(dataset, **options):
+        torch.manual_seed(1)
+        with torch.no_grad():
+            return repr(list(DataLoader(dataset, collate_fn=first, **options)))
+
+    # A low limit, so that some objects are read on threads.
+    with mock.patch.object(tenfour.torch, "BATCHED_BYTES_MAX", 100):
+        for transform in None, augmented:
+            for mixins in (), (Labelled,), (Doubled,), (Labelled, Doubled):
+                ours = type("Ours", (*mixins, tenfour.torch.MapDataset), {})(client, BUCKET, "plain/", transform=transform)
+                plain = type("Plain", (*mixins, PlainDataset), {})(contents, transform)
+                options = {"batch_size": generator.choice([None, 3, 8]), "shuffle": generator.random() < 0.5}
+                assert epoch(ours, **options) == epoch(plain, **options), (transform, mixins, options)
+                assert epoch(Subset(ours, [5, -1, 5]), batch_size=3) == epoch(Subset(plain, [5, -1, 5]), batch_size=3), (transform, mixins)
+            streamed = tenfour.torch.IterableDataset(client, BUCKET, "plain/", transform=transform, threads=3)
+            assert epoch(streamed, batch_size=4) == epoch(PlainDataset(contents, transform), batch_size=4), transform
+
+    class Batched(tenfour.torch.MapDataset):
+        def __getitem__(self, index):
+            return [super().__getitem__(index)]
+
+        def __getitems__(self, indices):
+            return [[item] for item in super().__getitems__(indices)]
+
+    batched = Batched(client, BUCKET, "plain/")
+    assert repr(batched.__getitems__([3])) == repr([batched[3]])
+
+
+@check
+def cpu_tensors_are_buffers(client, address):
+    for dtype in DTYPES:
+        for shape in (), (0, 3), (5, 3):
+            tensor = random_tensor(shape, dtype)
+            client.put_object(BUCKET, "buffer", tensor)
+            assert client.get_object(BUCKET, "buffer") == bytes(tensor.untyped_storage())
+            target = torch.zeros_like(tensor)
+            client.get_object_into(BUCKET, "buffer", target)
+            assert_same({"": target}, {"": tensor})
+    parameter = torch.nn.Parameter(torch.zeros(4))
+    client.put_many(BUCKET, ((f"buffer/{number}", parameter.detach().fill_(number)) for number in range(3)))
+    with client.open(BUCKET, "buffer/1") as handle:
+        assert handle.read_into(0, parameter) == 16 and parameter.tolist() == [1] * 4
+    for view in torch.zeros(3, 4).t(), torch.zeros(3, dtype=torch.complex64).conj():
+        harness.raises(BufferError, client.put_object, BUCKET, "buffer", view)
+    harness.raises(TypeError, client.put_object, BUCKET, "buffer", torch.eye(3).to_sparse())
+
+
 @check
 def safetensors_are_loaded_as_tensors(client, address):
     try:
-        from safetensors.torch import save
+        from safetensors.torch import save as serialize
     except ModuleNotFoundError:
         print("SKIPPED: safetensors is missing")
         return
 
     tensors = {"half": torch.randn(400, 300).bfloat16(), "scalar": torch.tensor(2.5), "none": torch.empty(0, 3), "flags": torch.rand(9) > 0.5}
-    client.put_object(BUCKET, "model.safetensors", save(tensors))
+    client.put_object(BUCKET, "model.safetensors", serialize(tensors))
     loaded = tenfour.safetensors.load_file(client, BUCKET, "model.safetensors", "pt")
     assert all(loaded[name].dtype == tensor.dtype and torch.equal(loaded[name], tensor) for name, tensor in tensors.items())
 
@@ -129,6 +226,197 @@ def checkpoints_fill_the_tensors_that_are_there(client, address):
     # The first was replaced as a whole, and removed.
     assert keys[0] & keys[1] == {"steps/last/.metadata"} and len(keys[0]) == len(keys[1])
     harness.raises(ValueError, tenfour.torch.CheckpointWriter(client, BUCKET).finish, None, [])
+
+
+def random_tensor(shape, dtype):
+    return (torch.randn(shape, dtype=dtype) if dtype.is_complex else torch.randint(0, 2 if dtype == torch.bool else 100, shape)).to(dtype)
+
+
+def random_view(generator, shape, dtype):
+    """Returns a tensor of this shape with one of the memory layouts that a state may contain."""
+    layouts = [
+        lambda: random_tensor(shape, dtype),
+        lambda: random_tensor(shape, dtype).conj(),
+        lambda: random_tensor(shape[::-1], dtype).permute(*reversed(range(len(shape)))) if shape else random_tensor(shape, dtype),
+        lambda: random_tensor((2, *shape), dtype)[1],
+        lambda: random_tensor((*shape, 2), dtype)[..., 1],
+    ]
+    return generator.choice(layouts)()
+
+
+def random_state(seed, layout_seed):
+    """The seed selects names, shapes and dtypes. The layout seed selects values and memory layouts."""
+    generator = random.Random(seed)
+    layouts = random.Random(layout_seed)
+    torch.manual_seed(layout_seed)
+    state = {"step": layout_seed, "options": {"name": f"run {layout_seed}", "long": "x" * 20_000 * layout_seed}}
+    for dtype in DTYPES:
+        for shape in generator.choice([(), (1,), (0, 3), (7, 5)]), generator.choice([(9000,), (130, 70), (1, 90, 101)]):
+            state[f"{dtype} {shape}"] = random_view(layouts, shape, dtype)
+    return state
+
+
+def assert_same(actual, expected):
+    assert actual.keys() == expected.keys()
+    for name, value in expected.items():
+        if isinstance(value, torch.Tensor):
+            assert (actual[name].dtype, actual[name].shape) == (value.dtype, value.shape) and actual[name].tolist() == value.tolist(), name
+        else:
+            assert actual[name] == value, name
+
+
+def objects_under(client, key):
+    names = [entry.key for entry in client.list_objects(BUCKET, f"{key}/")]
+    return {name.removeprefix(f"{key}/"): content for name, content in zip(names, client.get_many(BUCKET, names))}
+
+
+def upload(client, key, objects):
+    client.put_many(BUCKET, {f"{key}/{name}": content for name, content in objects.items()})
+
+
+def save(client, key, state, **options):
+    checkpoint.save(state, storage_writer=tenfour.torch.CheckpointWriter(client, BUCKET, key), **options)
+
+
+def load(client, key, state, **options):
+    checkpoint.load(state, storage_reader=tenfour.torch.CheckpointReader(client, BUCKET, key), **options)
+    return state
+
+
+def small_limits():
+    """Makes small tensors take the paths of large ones."""
+    return mock.patch.multiple(tenfour._checkpoint, LARGE_BYTES_MIN=8 << 10, SHARED_BYTES_MAX=5000, STAGING_BYTES_MAX=100_000)
+
+
+class StagingSavePlanner(checkpoint.DefaultSavePlanner):
+    """Passes all tensors through one buffer."""
+
+    buffer = torch.empty(1 << 17, dtype=torch.uint8)
+
+    def transform_object(self, item, value):
+        if not isinstance(value, torch.Tensor):
+            return super().transform_object(item, value)
+        return self.buffer[: value.nbytes].view(value.dtype).view(value.shape).copy_(value)
+
+
+class StagingLoadPlanner(checkpoint.DefaultLoadPlanner):
+    """Passes all tensors through one buffer."""
+
+    buffer = torch.empty(1 << 17, dtype=torch.uint8)
+
+    def resolve_tensor(self, item):
+        target = super().resolve_tensor(item)
+        return self.buffer[: target.nbytes].view(target.dtype).view(target.shape)
+
+    def commit_tensor(self, item, tensor):
+        super().resolve_tensor(item).copy_(tensor)
+
+
+@check
+def checkpoints_match_those_of_pytorch(client, address):
+    writer_options = [{}, {"single_file_per_rank": False}, {"thread_count": 3}, {"_extensions": [ZStandard()]} if ZStandard.is_available() else {}]
+    for seed, options in enumerate(writer_options):
+        saved = random_state(seed, 1)
+        is_staged = seed == 2
+        with tempfile.TemporaryDirectory() as name, small_limits():
+            theirs, ours = Path(name, "theirs"), Path(name, "ours")
+            save_options = {"use_collectives": seed != 1}
+            checkpoint.save(saved, storage_writer=checkpoint.FileSystemWriter(theirs, sync_files=False, **options), **save_options)
+            upload(client, f"theirs/{seed}", {file.name: file.read_bytes() for file in theirs.iterdir()})
+            save(client, f"ours/{seed}", saved, planner=StagingSavePlanner() if is_staged else None, **save_options)
+            ours.mkdir()
+            for path, content in objects_under(client, f"ours/{seed}").items():
+                assert b"tenfour" not in content, "loading must not need this package"
+                (ours / path).write_bytes(content)
+
+            for directory in theirs, ours:
+                loaded = random_state(seed, 2)
+                checkpoint.load(loaded, storage_reader=checkpoint.FileSystemReader(directory))
+                assert_same(loaded, saved)
+                with torch.inference_mode(seed == 3):
+                    assert_same(load(client, f"{directory.name}/{seed}", random_state(seed, 3), planner=StagingLoadPlanner() if is_staged else None), saved)
+            if seed == 0:
+                dcp_to_torch_save(ours, Path(name, "model.pt"))
+                assert_same(torch.load(Path(name, "model.pt")), saved)
+
+
+@check
+def checkpoints_are_read_in_place_where_possible(client, address):
+    saved = {str(dtype): random_tensor((130, 70), dtype) for dtype in DTYPES}
+    with small_limits():
+        save(client, "in-place", saved)
+        with mock.patch.object(client, "get_object_into", wraps=client.get_object_into) as gets:
+            loaded = load(client, "in-place", {name: torch.zeros_like(tensor) for name, tensor in saved.items()})
+        assert_same(loaded, saved)
+        assert {call.args[2].data_ptr() for call in gets.call_args_list} == {tensor.data_ptr() for tensor in loaded.values()}
+
+        tied = torch.zeros(130, 70)
+        load(client, "in-place", {"torch.float32": tied, "torch.float64": tied})
+        assert any(torch.equal(tied, saved[name].float()) for name in ("torch.float32", "torch.float64"))
+
+
+@check
+def truncated_checkpoints_fail_to_load(client, address):
+    for length in 10, 100_000:
+        save(client, "truncated", {"w": torch.ones(length)})
+        upload(client, "truncated", {path: content[:-1000] for path, content in objects_under(client, "truncated").items() if path.endswith(".distcp")})
+        harness.raises(checkpoint.CheckpointException, load, client, "truncated", {"w": torch.zeros(length)})
+
+
+def released_state():
+    return {
+        "large": (torch.arange(300 * 256) % 251).float().reshape(300, 256),
+        "half": torch.arange(12).bfloat16().reshape(3, 4),
+        "scalar": torch.tensor(2.5),
+        "none": torch.empty(0, 3),
+        "step": 7,
+    }
+
+
+def blank(state):
+    return {name: torch.zeros_like(value) if isinstance(value, torch.Tensor) else 0 for name, value in state.items()}
+
+
+def upload_released(client, key):
+    with zipfile.ZipFile(RELEASED_CHECKPOINT) as archive:
+        upload(client, key, {name: archive.read(name) for name in archive.namelist()})
+
+
+@check
+def released_and_current_checkpoints_can_be_copied(client, address):
+    state = released_state()
+    upload_released(client, "released/original")
+    save(client, "current/original", state)
+    for release in "released", "current":
+        original = objects_under(client, f"{release}/original")
+        assert_same(load(client, f"{release}/original", blank(state)), state)
+        for copy in "replaced", "kept":
+            upload(client, f"{release}/{copy}", original)
+        save(client, f"{release}/replaced", {"step": 8})
+        assert objects_under(client, f"{release}/original") == original
+        assert objects_under(client, f"{release}/replaced").keys() & original.keys() == {".metadata"}
+        for path in original:
+            client.delete_object(BUCKET, f"{release}/original/{path}")
+        assert_same(load(client, f"{release}/kept", blank(state)), state)
+
+
+@check
+def the_latest_save_wins(client, address):
+    upload(client, "latest", {".metadata": b"damaged", "notes.txt": b"kept"})
+    for step, use_collectives in enumerate([True, False, False, True]):
+        save(client, "latest", {"step": step}, use_collectives=use_collectives)
+        assert load(client, "latest", {"step": -1}) == {"step": step}
+        assert len(objects_under(client, "latest")) == 3
+    checkpoint.async_save({"step": 4}, storage_writer=tenfour.torch.CheckpointWriter(client, BUCKET, "latest")).result()
+
+    def put_data_only(bucket, key, data):
+        if key.endswith(".metadata"):
+            raise tenfour.Unreachable("the gateway is down")
+        return tenfour.Client.put_object(client, bucket, key, data)
+
+    with mock.patch.object(client, "put_object", put_data_only):
+        harness.raises(checkpoint.CheckpointException, save, client, "latest", {"step": 5})
+    assert load(client, "latest", {"step": -1}) == {"step": 4}
 
 
 class Forgetful:
@@ -180,11 +468,25 @@ def rank_saves(rank, ranks, folder, address):
     state = {"rows": distribute_tensor(other, mesh, [Shard(1)]), "columns": distribute_tensor(other, mesh, [Shard(0)])}
     checkpoint.load(state, storage_reader=tenfour.torch.CheckpointReader(connected(address), BUCKET, "sharded"))
     assert torch.equal(state["rows"].full_tensor(), whole) and torch.equal(state["columns"].full_tensor(), whole)
+
+    client = connected(address)
+    expected = released_state()["large"]
+    for dimension in 0, 1:
+        state = load(client, "sharded-released", {"large": distribute_tensor(torch.zeros_like(expected), mesh, [Shard(dimension)])})
+        assert torch.equal(state["large"].full_tensor(), expected)
+
+    # Without collectives, each rank has a checkpoint of its own, which replaces the common one.
+    for step, use_collectives in enumerate([True, False, False]):
+        own = {"w": torch.full((300, 300), 10.0 * step + (0 if use_collectives else rank)), "step": step}
+        save(client, "per-rank", own, use_collectives=use_collectives)
+        assert_same(load(client, "per-rank", blank(own)), own)
+    assert len(objects_under(client, "per-rank")) == 3 * ranks
     distributed.destroy_process_group()
 
 
 @check
 def ranks_save_together_and_others_load(client, address):
+    upload_released(client, "sharded-released")
     with tempfile.TemporaryDirectory() as folder:
         multiprocessing.spawn(rank_saves, (2, folder, address), nprocs=2)
     state = {"rows": torch.zeros(700, 600), "columns": torch.zeros(700, 600)}

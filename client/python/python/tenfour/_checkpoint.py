@@ -1,54 +1,57 @@
-"""Checkpoints of ``torch.distributed.checkpoint`` whose tensors lie in objects as they lie in memory.
+"""A writer and a reader for ``torch.distributed.checkpoint``, in the format of PyTorch's ``FileSystemWriter``.
 
-Below the checkpoint's key each rank stores its tensors, as raw bytes: large ones in an object each, from where they are, small ones together. What
-lies where is in the object ``.metadata``, which is written last: it makes the checkpoint, or replaces an older one as a whole.
+Data objects (``*.distcp``) hold one ``torch.save`` archive per tensor. The object ``.metadata``, or ``__RANK.metadata`` without collectives, locates
+each item by a path relative to the checkpoint's key. It is written last, and data objects have unique names, so a save takes effect atomically.
 """
 
 from __future__ import annotations
 
-import functools
 import io
 import math
 import os
 import pickle
 import uuid
-from collections.abc import Callable, Iterable
-from concurrent.futures import ThreadPoolExecutor
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
-from typing import Any
+from functools import partial
+from itertools import count
+from typing import Any, TypeAlias, TypeVar
 
 import torch  # type: ignore[import-not-found, unused-ignore]
-from torch.distributed.checkpoint.metadata import Metadata  # type: ignore[import-not-found, unused-ignore]
-from torch.distributed.checkpoint.planner import (  # type: ignore[import-not-found, unused-ignore]
-    LoadItemType,
-    LoadPlan,
-    LoadPlanner,
-    ReadItem,
-    SavePlan,
-    SavePlanner,
-    WriteItem,
-)
-from torch.distributed.checkpoint.storage import (  # type: ignore[import-not-found, unused-ignore]
-    StorageReader,
-    StorageWriter,
-    WriteResult,
-)
+import torch.distributed.checkpoint as dcp  # type: ignore[import-not-found, unused-ignore]
+from torch.distributed.checkpoint.planner import LoadItemType, ReadItem, WriteItem  # type: ignore[import-not-found, unused-ignore]
+from torch.distributed.checkpoint.storage import WriteResult  # type: ignore[import-not-found, unused-ignore]
 
+from ._archive import HEAD_BYTES, ArchiveBuffer, RawTensor, find_raw_tensor
 from ._client import Client
+from ._numpy import as_memory
 from .errors import NotFound, OutcomeUnknown
 
-__all__ = ["CheckpointReader", "CheckpointWriter", "memory_of"]
+__all__ = ["CheckpointReader", "CheckpointWriter"]
 
-# Smaller tensors share objects, of up to so many bytes.
-ALONE_FROM = 256 << 10
-TOGETHER_BYTES = 8 << 20
-# Calls whose outcome stays unknown are made so often.
-TRIES = 5
+# Tensors of at least this size get an object and a read of their own. Smaller items share objects and reads of up to SHARED_BYTES_MAX.
+LARGE_BYTES_MIN = 256 << 10
+SHARED_BYTES_MAX = 8 << 20
+# Limit of the temporary memory of all transfers in flight. A larger tensor is transferred alone.
+STAGING_BYTES_MAX = 1 << 30
+# Attempts of a write or delete whose outcome is unknown.
+ATTEMPTS_MAX = 5
+
+T = TypeVar("T")
+Job: TypeAlias = tuple[int, Callable[[], T]]
+"""The temporary memory that a transfer needs, in bytes, and a function that performs it."""
+Resolved: TypeAlias = "Iterable[tuple[WriteItem, torch.Tensor | io.BytesIO]]"
+Loaded: TypeAlias = "list[tuple[ReadItem, torch.Tensor | io.BytesIO]]"
 
 
 @dataclass(frozen=True)
 class Piece:
-    """Where an item lies. One without a dtype is no tensor, but bytes that PyTorch made."""
+    """The location of an item in the format of earlier releases: raw elements or, without a dtype, a serialized value.
+
+    Their metadata pickles this class, so its module, name and fields must not change.
+    """
 
     key: str
     start: int
@@ -58,209 +61,395 @@ class Piece:
     dtype: torch.dtype | None = None
 
 
-def memory_of(tensor: torch.Tensor) -> Any:
-    """The bytes of a contiguous tensor of the CPU, where they lie; they hold on to its memory. NumPy has no word for some dtypes."""
-    return tensor.detach().reshape(-1).view(torch.uint8).numpy()
+@dataclass(frozen=True, order=True)
+class _Extent:
+    """A byte range of a data object. ``path`` is relative to the checkpoint's key."""
 
+    path: str
+    start: int
+    stop: int
 
-def _surely(call: Callable[..., Any], *arguments: Any) -> None:
-    """Makes a change, again where its outcome is unknown, as after a gateway's restart: nobody else writes what a save writes."""
-    for left in reversed(range(TRIES)):
-        try:
-            call(*arguments)
-            return
-        except OutcomeUnknown:
-            if not left:
-                raise
+    @staticmethod
+    def of(location: Any) -> _Extent:
+        if isinstance(location, Piece):
+            # The key is absolute, so in a copied checkpoint it names the original. Its last two components are the relative path.
+            return _Extent("/".join(location.key.split("/")[-2:]), location.start, location.start + location.count)
+        return _Extent(location.relative_path, location.offset, location.offset + location.length)
+
+    @property
+    def nbytes(self) -> int:
+        return self.stop - self.start
 
 
 class _Checkpoint:
-    """A place for a checkpoint, and threads that move tensors."""
+    """The location of a checkpoint, and the threads that transfer its data."""
 
     def __init__(self, client: Client, bucket: str, key: str = "", *, threads: int = 16) -> None:
         self.client = client
         self.bucket = bucket
         self.key = key
         self.threads = threads
+        self._id = str(uuid.uuid4())
 
     def reset(self, checkpoint_id: str | os.PathLike[str] | None = None) -> None:
-        if checkpoint_id is not None:
+        if checkpoint_id:
             self.key = os.fspath(checkpoint_id)
+        self._id = str(uuid.uuid4())
+
+    @property
+    def checkpoint_id(self) -> str:
+        return self.key
 
     @classmethod
     def validate_checkpoint_id(cls, checkpoint_id: str | os.PathLike[str]) -> bool:
         return True
 
-    def _named(self, name: str) -> str:
+    def _key_of(self, path: str) -> str:
         if not self.key:
             raise ValueError("the checkpoint has no key: pass one here, or as checkpoint_id")
-        return f"{self.key.rstrip('/')}/{name}"
+        return f"{self.key.rstrip('/')}/{path}"
 
-    def _metadata(self) -> Metadata:
-        stored = self.client.in_this_process().get_object(self.bucket, self._named(".metadata"))
-        metadata: Metadata = pickle.loads(stored)
-        return metadata
+    def _metadata_key(self, rank: int | None) -> str:
+        return self._key_of(".metadata" if rank is None else f"__{rank}.metadata")
 
-    def _each(self, jobs: Iterable[Callable[[], Any]]) -> list[Any]:
+    def _run(self, jobs: Iterable[Job[T]], consume: Callable[[T], object] = lambda _: None) -> None:
+        """Runs jobs on threads. Iterates over ``jobs`` and consumes their results in order on the calling thread. No job outlives the call."""
+        running: deque[tuple[int, Future[T]]] = deque()
         with ThreadPoolExecutor(self.threads, "tenfour-checkpoint") as pool:
-            return [running.result() for running in [pool.submit(job) for job in jobs]]
+            for nbytes, job in jobs:
+                while running and (len(running) >= 2 * self.threads or nbytes + sum(held for held, _ in running) > STAGING_BYTES_MAX):
+                    consume(running.popleft()[1].result())
+                running.append((nbytes, pool.submit(job)))
+            while running:
+                consume(running.popleft()[1].result())
 
 
-class CheckpointWriter(_Checkpoint, StorageWriter):  # type: ignore[misc, unused-ignore]
-    """Stores a checkpoint below a key of a bucket, which ``checkpoint_id`` may name as well.
+class CheckpointWriter(_Checkpoint, dcp.StorageWriter):  # type: ignore[misc, unused-ignore]
+    """Stores a checkpoint in PyTorch's format under ``key``, or under the ``checkpoint_id`` of the save, with up to ``threads`` concurrent uploads.
 
     >>> torch.distributed.checkpoint.save(state, storage_writer=CheckpointWriter(client, "checkpoints", "step-1"))
 
-    Tensors of the CPU are sent from where they lie, ``threads`` at once. An older checkpoint there is replaced as a whole, and then removed. What a save
-    that was cut off has stored stays below the key: remove it with the key's other objects.
+    An existing checkpoint under that key is replaced atomically, and its objects are then deleted; to find them, its metadata is unpickled. The objects
+    of an interrupted save remain under the key until you delete them.
     """
 
-    def set_up_storage_writer(self, is_coordinator: bool, *_: Any, **__: Any) -> None:
-        # No two attempts, and no two ranks, write the same objects.
-        self._attempt = uuid.uuid4().hex
+    _rank = 0
+    _uses_collectives = True
 
-    def prepare_local_plan(self, plan: SavePlan) -> SavePlan:
+    # PyTorch passes the rank only if the parameter is named `kwargs`.
+    def set_up_storage_writer(self, is_coordinator: bool, *args: Any, **kwargs: Any) -> None:
+        self._rank = kwargs.get("rank", 0)
+        self._uses_collectives = kwargs.get("use_collectives", True)
+
+    def storage_meta(self) -> Any:
+        return dcp.metadata.StorageMeta(checkpoint_id=self.key, save_id=self._id)
+
+    def prepare_local_plan(self, plan: dcp.SavePlan) -> dcp.SavePlan:
         return plan
 
-    def prepare_global_plan(self, plans: list[SavePlan]) -> list[SavePlan]:
+    def prepare_global_plan(self, plans: list[dcp.SavePlan]) -> list[dcp.SavePlan]:
         return plans
 
-    def write_data(self, plan: SavePlan, planner: SavePlanner) -> torch.futures.Future[list[WriteResult]]:
+    def write_data(self, plan: dcp.SavePlan, planner: dcp.SavePlanner) -> torch.futures.Future[list[WriteResult]]:
         client = self.client.in_this_process()
+        prefix = f"__{self._rank}_{uuid.uuid4().hex}_"
+        # A custom planner may reuse one buffer for all items, so each item is serialized before the next is resolved.
+        can_defer = _inherits(planner, dcp.DefaultSavePlanner, "resolve_data", "lookup_object", "transform_object")
 
-        def store(number: int, items: list[WriteItem]) -> list[WriteResult]:
-            key = self._named(f"{self._attempt}/{number}")
-            results: list[WriteResult] = []
-            together: list[Any] = []
-            start = 0
-            for item in items:
-                content = planner.resolve_data(item)
-                if isinstance(content, torch.Tensor):
-                    tensor = content.detach().cpu().contiguous()
-                    memory, shape, dtype = memory_of(tensor), tuple(tensor.shape), tensor.dtype
-                else:
-                    memory, shape, dtype = memoryview(content.getvalue()), (), None
-                is_alone = memory.nbytes >= ALONE_FROM and len(items) == 1
-                piece = Piece(key, start, memory.nbytes, is_alone, shape, dtype)
-                results.append(WriteResult(item.index, piece.count, piece))
-                together.append(memory)
-                start += piece.count
-            _surely(client.put_object, self.bucket, key, together[0] if len(together) == 1 else b"".join(together))
+        def upload(path: str, contents: Any, results: list[WriteResult]) -> list[WriteResult]:
+            _retry_unknown(client.put_object, self.bucket, self._key_of(path), contents)
             return results
 
-        jobs = [functools.partial(store, number, items) for number, items in enumerate(_together(plan.items))]
-        written: torch.futures.Future[list[WriteResult]] = torch.futures.Future()
-        written.set_result([result for results in self._each(jobs) for result in results])
-        return written
+        def serialize_and_upload(path: str, values: Resolved, capacity: int) -> list[WriteResult]:
+            return upload(path, *_serialize(path, values, capacity))
 
-    def finish(self, metadata: Metadata, results: list[list[WriteResult]]) -> None:
+        def jobs() -> Iterator[Job[list[WriteResult]]]:
+            for number, items in enumerate(_group_into_objects(plan.items)):
+                path = f"{prefix}{number}.distcp"
+                nbytes = sum(_tensor_bytes(item) + HEAD_BYTES for item in items)
+                values = ((item, _to_host(planner.resolve_data(item))) for item in items)
+                if can_defer:
+                    yield nbytes, partial(serialize_and_upload, path, list(values), nbytes)
+                else:
+                    yield nbytes, partial(upload, path, *_serialize(path, values, nbytes))
+
+        written: list[WriteResult] = []
+        self._run(jobs(), written.extend)
+        return _completed(written)
+
+    def finish(self, metadata: dcp.Metadata, results: list[list[WriteResult]]) -> None:
         client = self.client.in_this_process()
-        try:
-            replaced = _keys(self._metadata())
-        except NotFound:
-            replaced = set()
+        own_key = self._metadata_key(None if self._uses_collectives else self._rank)
+        replaced = self._find_replaced(client)
         metadata.storage_data = {result.index: result.storage_data for rank in results for result in rank}
-        _surely(client.put_object, self.bucket, self._named(".metadata"), pickle.dumps(metadata))
-        self._each([functools.partial(_surely, client.delete_object, self.bucket, key) for key in replaced - _keys(metadata)])
+        # Older versions of PyTorch lack these fields.
+        if hasattr(metadata, "storage_meta"):
+            metadata.storage_meta = self.storage_meta()
+        if hasattr(metadata, "version"):
+            metadata.version = dcp.filesystem.CURRENT_DCP_VERSION
+        _retry_unknown(client.put_object, self.bucket, own_key, pickle.dumps(metadata))
+        # Delete metadata before data, so that a crash leaves no metadata that refers to missing objects.
+        for key in reversed(replaced):
+            if key != own_key:
+                _retry_unknown(client.delete_object, self.bucket, key)
+        obsolete = set().union(*replaced.values()) - _data_paths(metadata)
+        self._run((0, partial(_retry_unknown, client.delete_object, self.bucket, self._key_of(path))) for path in obsolete)
+
+    def _find_replaced(self, client: Client) -> dict[str, set[str]]:
+        """Returns the keys of the metadata objects that this save supersedes, each with the paths of its data objects.
+
+        Readers prefer the global metadata, so a save without collectives supersedes that as well as its own rank's.
+        """
+        replaced: dict[str, set[str]] = {}
+
+        def add(rank: int | None) -> bool:
+            key = self._metadata_key(rank)
+            try:
+                pickled = client.get_object(self.bucket, key)
+            except NotFound:
+                return False
+            try:
+                replaced[key] = _data_paths(pickle.loads(pickled))
+            except Exception:
+                # Damaged or foreign metadata must not prevent a save. Its data objects are left in place.
+                replaced[key] = set()
+            return True
+
+        add(None)
+        for rank in count() if self._uses_collectives else [self._rank]:
+            if not add(rank):
+                break
+        return replaced
 
 
-def _together(items: list[WriteItem]) -> list[list[WriteItem]]:
-    """The items of each object."""
-    alone: list[list[WriteItem]] = []
-    shared: list[list[WriteItem]] = []
-    room = 0
-    for item in items:
-        size = 0
-        if item.tensor_data is not None:
-            size = math.prod(item.tensor_data.chunk.sizes) * item.tensor_data.properties.dtype.itemsize
-        if size >= ALONE_FROM:
-            alone.append([item])
-            continue
-        if size > room or not shared:
-            shared.append([])
-            room = TOGETHER_BYTES
-        shared[-1].append(item)
-        room -= size
-    return alone + shared
-
-
-def _keys(metadata: Metadata) -> set[str]:
-    return {piece.key for piece in (metadata.storage_data or {}).values() if isinstance(piece, Piece)}
-
-
-class CheckpointReader(_Checkpoint, StorageReader):  # type: ignore[misc, unused-ignore]
-    """Reads a checkpoint that a :class:`CheckpointWriter` stored, by any number of ranks.
+class CheckpointReader(_Checkpoint, dcp.StorageReader):  # type: ignore[misc, unused-ignore]
+    """Loads a checkpoint of :class:`CheckpointWriter` or of PyTorch's ``FileSystemWriter``, with any number of ranks.
 
     >>> torch.distributed.checkpoint.load(state, storage_reader=CheckpointReader(client, "checkpoints", "step-1"))
 
-    Tensors of the state that are on the CPU and contiguous are filled where they lie. As with all checkpoints of PyTorch, parts are pickled: read only
-    those that you trust.
+    Large contiguous CPU tensors are filled in place, with up to ``threads`` concurrent reads. Like all PyTorch checkpoints, these are partly pickled:
+    load only those that you trust.
     """
 
-    def read_metadata(self, *_: Any, **__: Any) -> Metadata:
-        return self._metadata()
+    # PyTorch passes the rank only if the parameter is named `kwargs`.
+    def read_metadata(self, *args: Any, **kwargs: Any) -> dcp.Metadata:
+        metadata: dcp.Metadata = pickle.loads(self.client.in_this_process().get_object(self.bucket, self._metadata_key(kwargs.get("rank"))))
+        if hasattr(metadata, "storage_meta"):
+            metadata.storage_meta = metadata.storage_meta or dcp.metadata.StorageMeta()
+            metadata.storage_meta.load_id = self._id
+        return metadata
 
-    def set_up_storage_reader(self, metadata: Metadata, is_coordinator: bool, *_: Any, **__: Any) -> None:
-        self._pieces: dict[Any, Piece] = metadata.storage_data
+    def set_up_storage_reader(self, metadata: dcp.Metadata, is_coordinator: bool, *args: Any, **kwargs: Any) -> None:
+        self._locations: dict[Any, Any] = metadata.storage_data
 
-    def prepare_local_plan(self, plan: LoadPlan) -> LoadPlan:
+    def prepare_local_plan(self, plan: dcp.LoadPlan) -> dcp.LoadPlan:
         return plan
 
-    def prepare_global_plan(self, plans: list[LoadPlan]) -> list[LoadPlan]:
+    def prepare_global_plan(self, plans: list[dcp.LoadPlan]) -> list[dcp.LoadPlan]:
         return plans
 
-    def read_data(self, plan: LoadPlan, planner: LoadPlanner) -> torch.futures.Future[None]:
+    def read_data(self, plan: dcp.LoadPlan, planner: dcp.LoadPlanner) -> torch.futures.Future[None]:
         client = self.client.in_this_process()
-        jobs: list[Callable[[], Any]] = []
-        shared: dict[str, list[ReadItem]] = {}
-        filled = []
+        items: defaultdict[_Extent, list[ReadItem]] = defaultdict(list)
         for item in plan.items:
-            piece = self._pieces[item.storage_index]
-            if piece.is_alone and item.type == LoadItemType.TENSOR:
-                target = planner.resolve_tensor(item)
-                filled.append((item, target))
-                jobs.append(functools.partial(self._fill, client, item, piece, target))
-            else:
-                shared.setdefault(piece.key, []).append(item)
-        self._each(jobs)
-        contents = self._each([functools.partial(client.get_object, self.bucket, key) for key in shared])
-        for content, items in zip(contents, shared.values()):
-            for item in items:
-                piece = self._pieces[item.storage_index]
-                own = content[piece.start : piece.start + piece.count]
-                if item.type == LoadItemType.BYTE_IO:
-                    planner.load_bytes(item, io.BytesIO(own))
+            items[_Extent.of(self._locations[item.storage_index])].append(item)
+        raw_tensors = self._find_raw_tensors(client, items)
+        targets = _in_place_targets(plan, planner)
+
+        def jobs() -> Iterator[Job[Loaded]]:
+            for extent, tensor in raw_tensors.items():
+                for item in items[extent]:
+                    yield self._plan_row_read(client, item, extent, tensor, targets.get(id(item)))
+            for extents in _group_into_reads(items.keys() - raw_tensors.keys()):
+                yield 2 * (extents[-1].stop - extents[0].start), partial(self._read_extents, client, extents, items)
+
+        def commit(loaded: Loaded) -> None:
+            for item, value in loaded:
+                if isinstance(value, io.BytesIO):
+                    planner.load_bytes(item, value)
                     continue
-                target = planner.resolve_tensor(item)
-                filled.append((item, target))
-                if own and piece.dtype is not None:
-                    tensor = torch.frombuffer(bytearray(own), dtype=piece.dtype).reshape(piece.shape)
-                    target.detach().copy_(tensor[_part(item, 0)])
-        for item, target in filled:
-            planner.commit_tensor(item, target)
-        read: torch.futures.Future[None] = torch.futures.Future()
-        read.set_result(None)
-        return read
+                target = planner.resolve_tensor(item).detach()
+                if target.shape != value.shape:
+                    raise ValueError(f"{item.dest_index.fqn} has the shape {tuple(target.shape)}, but the checkpoint provides {tuple(value.shape)}")
+                if value is not targets.get(id(item)):
+                    target.copy_(value)
+                planner.commit_tensor(item, target)
 
-    def _fill(self, client: Client, item: ReadItem, piece: Piece, target: torch.Tensor) -> None:
-        """Reads those rows of a stored tensor that are wanted, into the target itself where they lie alike."""
-        target = target.detach()
-        shape, start, stop = piece.shape, 0, piece.count
-        if shape:
-            row = piece.count // shape[0]
-            start = item.storage_offsets[0] * row
-            stop = start + item.lengths[0] * row
-            shape = (item.lengths[0], *shape[1:])
-        is_alike = tuple(target.shape) == shape and target.dtype == piece.dtype
-        if is_alike and target.device.type == "cpu" and target.is_contiguous():
-            client.get_object_into(self.bucket, piece.key, memory_of(target), start=start, stop=stop)
+        self._run(jobs(), commit)
+        return _completed(None)
+
+    def _find_raw_tensors(self, client: Client, items: dict[_Extent, list[ReadItem]]) -> dict[_Extent, RawTensor]:
+        """Returns the large tensors whose rows can be read without decoding. Their offsets are relative to their extents."""
+        tensors: dict[_Extent, RawTensor] = {}
+        archives: list[_Extent] = []
+        for extent, (item, *_) in items.items():
+            location = self._locations[item.storage_index]
+            if item.type != LoadItemType.TENSOR or extent.nbytes < LARGE_BYTES_MIN:
+                continue
+            if isinstance(location, Piece) and location.dtype is not None:
+                tensors[extent] = RawTensor(0, location.shape, location.dtype)
+            elif not getattr(location, "transform_descriptors", None):
+                archives.append(extent)
+        heads = client.get_many(self.bucket, [(self._key_of(extent.path), extent.start, extent.start + HEAD_BYTES) for extent in archives])
+        for extent, head in zip(archives, heads):
+            if tensor := find_raw_tensor(head, extent.nbytes):
+                tensors[extent] = tensor
+        return {extent: tensor for extent, tensor in tensors.items() if tensor.shape and tensor.nbytes}
+
+    def _plan_row_read(self, client: Client, item: ReadItem, extent: _Extent, tensor: RawTensor, target: torch.Tensor | None) -> Job[Loaded]:
+        """Returns a job that reads only the rows that an item needs, straight into ``target`` if that has their shape and dtype."""
+        first_row = item.storage_offsets[0]
+        shape = (item.lengths[0], *tensor.shape[1:])
+        if first_row + shape[0] > tensor.shape[0]:
+            raise ValueError(f"the checkpoint's data for {item.storage_index.fqn} has the shape {tensor.shape}, which contradicts its metadata")
+        row_bytes = tensor.nbytes // tensor.shape[0]
+        start = extent.start + tensor.offset + first_row * row_bytes
+        source = _Extent(extent.path, start, start + shape[0] * row_bytes)
+
+        def read(rows: torch.Tensor | None) -> Loaded:
+            if rows is not None:
+                self._read_into(client, source, rows)
+                return [(item, rows)]
+            rows = torch.empty(shape, dtype=tensor.dtype, device="cpu")
+            self._read_into(client, source, rows)
+            return [(item, _narrow(rows, (0, *item.storage_offsets[1:]), item.lengths))]
+
+        if target is not None and target.dtype == tensor.dtype and target.shape == item.lengths == shape:
+            return 0, partial(read, target)
+        return source.nbytes, partial(read, None)
+
+    def _read_extents(self, client: Client, extents: list[_Extent], items: dict[_Extent, list[ReadItem]]) -> Loaded:
+        """Reads neighbouring extents with one request, and decodes their items."""
+        span = _Extent(extents[0].path, extents[0].start, extents[-1].stop)
+        contents = as_memory(torch.empty(span.nbytes, dtype=torch.uint8, device="cpu"))
+        self._read_into(client, span, contents)
+        loaded: Loaded = []
+        for extent in extents:
+            data = memoryview(contents)[extent.start - span.start : extent.stop - span.start]
+            for item in items[extent]:
+                loaded.append((item, _decode(item, self._locations[item.storage_index], data)))
+        return loaded
+
+    def _read_into(self, client: Client, extent: _Extent, buffer: Any) -> None:
+        key = self._key_of(extent.path)
+        if extent.nbytes and client.get_object_into(self.bucket, key, buffer, start=extent.start, stop=extent.stop).count != extent.nbytes:
+            raise ValueError(f"the checkpoint's object {key!r} is truncated: expected at least {extent.stop} bytes")
+
+
+def _retry_unknown(call: Callable[..., Any], *arguments: Any) -> None:
+    """Repeats a write or delete whose outcome is unknown, as after a gateway restart. That is safe because a save is the only writer of its keys."""
+    for attempts_left in reversed(range(ATTEMPTS_MAX)):
+        try:
+            call(*arguments)
             return
-        rows = torch.empty(shape, dtype=piece.dtype)
-        client.get_object_into(self.bucket, piece.key, memory_of(rows), start=start, stop=stop)
-        target.copy_(rows[_part(item, 1)])
+        except OutcomeUnknown:
+            if not attempts_left:
+                raise
 
 
-def _part(item: ReadItem, whole: int) -> tuple[slice, ...]:
-    """What of a stored tensor is wanted; all in the first dimensions, which were cut before."""
-    wanted = [slice(start, start + count) for start, count in zip(item.storage_offsets, item.lengths)]
-    return tuple([slice(None)] * min(whole, len(wanted)) + wanted[whole:])
+def _completed(value: T) -> torch.futures.Future[T]:
+    future: torch.futures.Future[T] = torch.futures.Future()
+    future.set_result(value)
+    return future
+
+
+def _inherits(planner: object, default: type, *methods: str) -> bool:
+    """Returns whether the planner uses the default planner's implementation of all these methods."""
+    return all(getattr(getattr(planner, name, None), "__func__", None) is getattr(default, name) for name in methods)
+
+
+def _data_paths(metadata: dcp.Metadata) -> set[str]:
+    return {_Extent.of(location).path for location in metadata.storage_data.values()}
+
+
+def _tensor_bytes(item: WriteItem) -> int:
+    return 0 if item.tensor_data is None else int(math.prod(item.tensor_data.chunk.sizes) * item.tensor_data.properties.dtype.itemsize)
+
+
+def _group_into_objects(items: list[WriteItem]) -> list[list[WriteItem]]:
+    large: list[list[WriteItem]] = []
+    shared: list[list[WriteItem]] = []
+    free_bytes = 0
+    for item in items:
+        nbytes = _tensor_bytes(item)
+        if nbytes >= LARGE_BYTES_MIN:
+            large.append([item])
+            continue
+        if nbytes > free_bytes or not shared:
+            shared.append([])
+            free_bytes = SHARED_BYTES_MAX
+        shared[-1].append(item)
+        free_bytes -= nbytes
+    return large + shared
+
+
+def _to_host(value: torch.Tensor | io.BytesIO) -> torch.Tensor | io.BytesIO:
+    if isinstance(value, io.BytesIO):
+        return value
+    tensor = value.detach().cpu()
+    # torch.save stores the whole storage of a view.
+    return tensor if tensor.untyped_storage().size() == tensor.nbytes else tensor.clone()
+
+
+def _serialize(path: str, values: Resolved, capacity: int) -> tuple[Any, list[WriteResult]]:
+    """Returns the contents of a data object, and the location of each item in it."""
+    buffer: Any = ArchiveBuffer(capacity)
+    results = []
+    for item, value in values:
+        start = buffer.size
+        if isinstance(value, io.BytesIO):
+            buffer.write(value.getvalue())
+        else:
+            torch.save(value, buffer)
+        nbytes = buffer.size - start
+        results.append(WriteResult(item.index, nbytes, dcp.filesystem._StorageInfo(path, start, nbytes)))
+    return buffer.contents(), results
+
+
+def _in_place_targets(plan: dcp.LoadPlan, planner: dcp.LoadPlanner) -> dict[int, torch.Tensor]:
+    """Returns the tensors that concurrent reads may fill directly, by the ``id`` of their items."""
+    # A custom planner may return the same staging buffer for every item.
+    if not _inherits(planner, dcp.DefaultLoadPlanner, "resolve_tensor", "lookup_tensor", "transform_tensor"):
+        return {}
+    targets = [(item, planner.resolve_tensor(item).detach()) for item in plan.items if item.type == LoadItemType.TENSOR]
+    targets = [(item, target) for item, target in targets if type(target) is torch.Tensor and target.is_cpu]
+    # Entries that share a storage, such as tied weights, may overlap.
+    names: defaultdict[int, set[str]] = defaultdict(set)
+    for item, target in targets:
+        names[target.untyped_storage().data_ptr()].add(item.dest_index.fqn)
+    return {
+        id(item): target
+        for item, target in targets
+        if target.is_contiguous() and not (target.is_conj() or target.is_neg()) and len(names[target.untyped_storage().data_ptr()]) == 1
+    }
+
+
+def _group_into_reads(extents: Iterable[_Extent]) -> list[list[_Extent]]:
+    groups: list[list[_Extent]] = []
+    for extent in sorted(extents):
+        group = groups[-1] if groups else None
+        if group and extent.path == group[0].path and 0 <= extent.start - group[-1].stop < LARGE_BYTES_MIN and extent.stop - group[0].start <= SHARED_BYTES_MAX:
+            group.append(extent)
+        else:
+            groups.append([extent])
+    return groups
+
+
+def _decode(item: ReadItem, location: Any, data: memoryview) -> torch.Tensor | io.BytesIO:
+    if isinstance(location, Piece) and location.dtype is not None:
+        tensor = torch.empty(location.shape, dtype=location.dtype, device="cpu")
+        memoryview(as_memory(tensor))[:] = data
+        return _narrow(tensor, item.storage_offsets, item.lengths)
+    stream = io.BytesIO(data)
+    if descriptors := getattr(location, "transform_descriptors", None):
+        stream = io.BytesIO(dcp.filesystem._StorageReaderTransforms().transform_load_stream(item, descriptors, stream).read(-1))
+    if item.type == LoadItemType.BYTE_IO:
+        return stream
+    return _narrow(torch.load(stream, map_location="cpu", weights_only=True), item.storage_offsets, item.lengths)
+
+
+def _narrow(tensor: torch.Tensor, offsets: Iterable[int], lengths: Iterable[int]) -> torch.Tensor:
+    for dimension, (offset, length) in enumerate(zip(offsets, lengths)):
+        if length < tensor.shape[dimension]:
+            tensor = tensor.narrow(dimension, offset, length)
+    return tensor

@@ -23,8 +23,9 @@ import torch  # type: ignore[import-not-found, unused-ignore]
 from torch import distributed  # type: ignore[import-not-found, unused-ignore]
 from torch.utils import data  # type: ignore[import-not-found, unused-ignore]
 
-from ._checkpoint import CheckpointReader, CheckpointWriter, memory_of
+from ._checkpoint import CheckpointReader, CheckpointWriter
 from ._client import Client, _with_key
+from ._numpy import as_memory
 from .errors import BufferTooSmall, Error
 
 __all__ = ["CheckpointReader", "CheckpointWriter", "IterableDataset", "MapDataset"]
@@ -49,25 +50,19 @@ class _ObjectReader:
     def __getstate__(self) -> dict[str, Any]:
         return {**self.__dict__, "_pools": {}}
 
-    def read(self, client: Client, key: str, size: int) -> Any:
-        """Reads one object, whose expected size is `size`, and applies `transform`."""
+    def read(self, client: Client, key: str, size: int) -> torch.Tensor:
+        """Reads one object, whose expected size is `size`."""
         while True:
-            content = torch.empty(size, dtype=torch.uint8)
+            content = torch.empty(size, dtype=torch.uint8, device="cpu")
             try:
-                content = content[: client.get_object_into(self.bucket, key, memory_of(content)).count]
-                return content if self.transform is None else self.transform(key, content)
+                return content[: client.get_object_into(self.bucket, key, content).count]
             except BufferTooSmall:
                 # The object was replaced after it was listed.
                 size = client.head_object(self.bucket, key).size
 
-    def convert(self, key: str, body: bytes | Error) -> Any:
-        """Turns a result of a batch into an item."""
-        if isinstance(body, Error):
-            raise _with_key(body, key)
-        content = torch.empty(len(body), dtype=torch.uint8)
-        if body:
-            memoryview(memory_of(content))[:] = body
-        return content if self.transform is None else self.transform(key, content)
+    def to_item(self, key: str, read: Callable[[], torch.Tensor]) -> Any:
+        """Waits for an object and applies `transform`. Runs on the caller's thread, in order, so that seeded random transforms are reproducible."""
+        return read() if self.transform is None else self.transform(key, read())
 
     def start(self, client: Client, objects: Sequence[tuple[str, int]]) -> list[Callable[[], Any]]:
         """Reads the small objects as one batch, and the others on threads. Returns, for each key and size, a function that waits for the item."""
@@ -78,21 +73,27 @@ class _ObjectReader:
         items: list[Callable[[], Any]] = []
         for key, size in objects:
             body = next(batch)[1] if size <= BATCHED_BYTES_MAX else None
-            if body is None:
-                items.append(submit(self.read, client, key, size).result)
-            elif self.transform is None:
-                items.append(partial(self.convert, key, body))
-            else:
-                items.append(submit(self.convert, key, body).result)
+            read = submit(self.read, client, key, size).result if body is None else partial(_to_tensor, key, body)
+            items.append(partial(self.to_item, key, read))
         return items
 
 
+def _to_tensor(key: str, body: bytes | Error) -> torch.Tensor:
+    """Converts a result of a batch."""
+    if isinstance(body, Error):
+        raise _with_key(body, key)
+    content = torch.empty(len(body), dtype=torch.uint8, device="cpu")
+    memoryview(as_memory(content))[:] = body
+    return content
+
+
 class MapDataset(data.Dataset):  # type: ignore[misc, type-arg, unused-ignore]
-    """The objects below a prefix, or those of ``keys``, in their order.
+    """A map-style data set of the objects under a prefix, in key order, or of the given ``keys``.
 
     An item is a tensor of the object's bytes, or the result of ``transform(key, tensor)``. Keys and sizes are listed once, when the data set is
-    created. A ``DataLoader``'s batch is read with one ``get_many``. Objects of more than 1 MiB are read singly by up to ``threads`` threads, on which
-    ``transform`` runs too.
+    created. A ``DataLoader``'s batch is read with one ``get_many``. Objects of more than 1 MiB are read singly by up to ``threads`` threads.
+
+    If a subclass overrides ``__getitem__``, a ``DataLoader`` calls it for each item, without batching. To keep the batches, use ``transform`` instead.
     """
 
     def __init__(
@@ -121,16 +122,20 @@ class MapDataset(data.Dataset):  # type: ignore[misc, type-arg, unused-ignore]
         return len(self._keys_and_sizes)
 
     def __getitem__(self, index: int) -> Any:
-        return self._reader.read(self._reader.client.in_this_process(), *self._keys_and_sizes[index])
+        key, size = self._keys_and_sizes[index]
+        return self._reader.to_item(key, partial(self._reader.read, self._reader.client.in_this_process(), key, size))
 
     def __getitems__(self, indices: Sequence[int]) -> list[Any]:
         """Reads one batch of a ``DataLoader``."""
+        # A DataLoader prefers this method to __getitem__. A subclass that overrides both is responsible for keeping them consistent.
+        if type(self).__getitem__ is not MapDataset.__getitem__ and type(self).__getitems__ is MapDataset.__getitems__:
+            return [self[index] for index in indices]
         client = self._reader.client.in_this_process()
         return [wait() for wait in self._reader.start(client, [self._keys_and_sizes[index] for index in indices])]
 
 
 class IterableDataset(data.IterableDataset):  # type: ignore[misc, type-arg, unused-ignore]
-    """The objects below a prefix, read while they are listed. For buckets that are too large to list in advance.
+    """An iterable data set of the objects under a prefix, read while they are listed. For buckets that are too large to list in advance.
 
     Items are those of :class:`MapDataset`. The objects are divided among the workers of a ``DataLoader``, and among the ranks if
     ``torch.distributed`` is initialised before the data set is created. Objects are read in batches of ``threads``, one batch ahead.
