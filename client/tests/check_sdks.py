@@ -110,6 +110,9 @@ def released_c_and_cpp_examples(sdk):
     for headers in [], [f"-I{RELEASED / 'include'}"]:
         sdk.everywhere(sdk.compiled([*C, *headers], RELEASED / "hello.c"), said="bbbb, 4 of 100000 bytes")
         sdk.everywhere(sdk.compiled([*CPP, *headers], RELEASED / "hello.cpp"), said="12582912 bytes of step 1")
+    release = RELEASED.with_name("d580d240")
+    for headers in [], [f"-I{release / 'include'}"]:
+        sdk.everywhere(sdk.compiled([*CPP, *headers], release / "batches.cpp"), said="a cat, NoSuchKey, dog, small, dog, 2 pets, 5 bytes")
 
 
 @check

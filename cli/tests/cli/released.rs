@@ -1,9 +1,9 @@
 //! Checks that scripts and configuration files written for an earlier release keep working, and
 //! that data stored by that release can be opened.
 //!
-//! `released/` holds the files of the first release (commit d270f17). `released/be64bb09/` holds
-//! those of a later release (commit be64bb09). These files are frozen: never edit them to make a
-//! test pass. Similar frozen test programs for the SDKs are in `client/tests/released`.
+//! `released/` holds the files of the first release (commit d270f17), and a directory for each later
+//! release, named after its commit. These files are frozen: never edit them to make a test pass.
+//! Similar frozen test programs for the SDKs are in `client/tests/released`.
 
 use crate::common::{TestCluster, TestDirectory, find_python_tool, tenfour_binary};
 use std::path::Path;
@@ -56,10 +56,19 @@ fn scripts_for_first_release_keep_working() {
     run_released_script(command);
 }
 
-/// The archived data directory was created at a different path. This test therefore also checks
-/// that a directory made by `tenfour up` still works after it has been moved.
 #[test]
 fn data_from_release_be64bb09_is_readable() {
+    assert_data_is_readable("be64bb09");
+}
+
+#[test]
+fn data_from_release_d580d240_is_readable() {
+    assert_data_is_readable("d580d240");
+}
+
+/// The archived data directory was created at a different path. This test therefore also checks
+/// that a directory made by `tenfour up` still works after it has been moved.
+fn assert_data_is_readable(release: &str) {
     let Some(python) = find_python_tool("python") else {
         return;
     };
@@ -69,14 +78,14 @@ fn data_from_release_be64bb09_is_readable() {
     run_expecting_success(
         Command::new("tar")
             .arg("-xf")
-            .arg(released_file_path("be64bb09/store.tar.xz"))
+            .arg(released_file_path(&format!("{release}/store.tar.xz")))
             .arg("-C")
             .arg(&data_dir),
     );
     let cluster = TestCluster::start(&temp_dir, 1, &["--sse-c-without-tls"]);
     run_expecting_success(
         Command::new(python)
-            .args([&released_file_path("be64bb09/data.py"), "check"])
+            .args([&released_file_path(&format!("{release}/data.py")), "check"])
             .arg(&data_dir)
             .env("TENFOUR", tenfour_binary())
             .env("AWS_EC2_METADATA_DISABLED", "true")

@@ -6,8 +6,10 @@ usage: check_direct.py --tenfour PROGRAM [--native LIBRARY] [--verbs ADDRESS] [-
 
 import argparse
 import os
+import subprocess
 import sys
 import time
+from pathlib import Path
 
 import harness
 import numpy as np
@@ -75,6 +77,19 @@ def a_forked_child_reads_directly_and_leaves_its_parent_connected(clients):
     nodes_write_into_an_array(clients)
 
 
+def run_released_examples(cluster, transport, package):
+    """Runs the frozen examples of release d580d240."""
+    program = Path(__file__).parents[2] / "tests" / "released" / "d580d240" / "readme.py"
+    environment = os.environ | {
+        "PYTHONPATH": str(Path(package.__file__).parent.parent),
+        "AWS_ACCESS_KEY_ID": cluster.keys["access_key"],
+        "AWS_SECRET_ACCESS_KEY": cluster.keys["secret_key"],
+    }
+    command = [sys.executable, program, cluster.endpoints[transport]]
+    # On a loaded machine the nodes can be late, and the gateway then sends the object.
+    assert any("direct" in subprocess.check_output(command, env=environment, text=True, timeout=300) for _ in range(5))
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--tenfour", required=True)
@@ -96,6 +111,8 @@ def main():
         clients = {name: tenfour.Client(cluster.endpoints[name], **cluster.keys) for name in transports}
         clients[transports[0]].create_bucket(BUCKET)
         clients[transports[0]].put_object(BUCKET, "weights", WEIGHTS)
+        if not arguments.verbs and not arguments.only:
+            run_released_examples(cluster, "tcp", tenfour)
         return harness.run(arguments.only, clients)
     finally:
         cluster.stop()

@@ -6,3 +6,6 @@ mod api;
 #[rustfmt::skip]
 #[path = "be64bb09/example.rs"]
 mod example;
+#[rustfmt::skip]
+#[path = "d580d240/examples.rs"]
+mod examples;
