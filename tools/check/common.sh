@@ -14,6 +14,9 @@ export MIMALLOC_ALLOW_THP=0
 # The compiler, whose allocator reads this, is 5% faster with huge pages.
 export MALLOC_CONF=thp:always,dirty_decay_ms:-1,muzzy_decay_ms:-1
 export CARGO_TERM_COLOR=never
+# Container images often disable Python's bytecode cache. Every start of the AWS CLI then compiles it again.
+unset PYTHONDONTWRITEBYTECODE
+export PYTHONPYCACHEPREFIX=$PWD/target/pycache
 export PATH="$PWD/target/venv/bin:$PWD/target/minio/bin:$PATH:/usr/sbin:/sbin:$PWD/target/vault/bin:$PWD/target/cargo-deny/bin:$PWD/target/cargo-nextest/bin"
 
 has() { command -v "$1" >/dev/null; }
