@@ -23,6 +23,9 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::timeout;
 
+/// The value of `TENFOUR_LOG` with which gateways log the nodes of every durable stripe.
+pub const LOG_FILTER: &str = "info,tenfour_spread=debug";
+
 const START_TIMEOUT: Duration = Duration::from_secs(90);
 /// Timeout for a graceful shutdown. `tenfour up` stops the gateways, nodes and metadata replicas
 /// one role at a time, and allows 30 s per role.
@@ -184,6 +187,7 @@ impl Cluster {
                 "TENFOUR_LAUNCHER",
                 write_launcher(&dir, &next_start_scripts_dir, options)?,
             )
+            .env("TENFOUR_LOG", LOG_FILTER)
             .env("TENFOUR_ACCESS_KEY", ROOT_CREDENTIALS.0)
             .env("TENFOUR_SECRET_KEY", ROOT_CREDENTIALS.1)
             .stdin(Stdio::piped())

@@ -34,6 +34,9 @@ enum Command {
     /// Test host loss under load: kill and wipe the hosts of a three-host cluster, then grow the
     /// cluster to five hosts.
     Hosts(hosts::HostsArguments),
+    /// Break one of three hosts only in part: by firewall rules, a wrong MTU or clock, or a slow or
+    /// full disk. Check that requests succeed, and compare their latency with the healthy one.
+    Partial(hosts::partial::PartialArguments),
     /// Compare direct reads (from storage nodes to the client) with reads through the gateway:
     /// throughput, CPU time and network traffic.
     DirectReads(direct_reads::DirectReadsArguments),
@@ -59,7 +62,7 @@ fn main() -> ExitCode {
         {
             net::enter_namespaces().err()
         }
-        Command::Hosts(_) => net::enter_namespaces().err(),
+        Command::Hosts(_) | Command::Partial(_) => net::enter_namespaces().err(),
         Command::DirectReads(arguments)
             if arguments.transports.iter().any(|name| name == "tcp") =>
         {
@@ -87,6 +90,9 @@ async fn run_subcommand(command: Command, namespace_error: Option<anyhow::Error>
         Command::Run(arguments) => run::run_chaos_test(arguments, namespace_error).await,
         Command::Bounds(arguments) => bounds::check_recovery_limits(arguments).await,
         Command::Hosts(arguments) => hosts::run_host_loss_test(arguments, namespace_error).await,
+        Command::Partial(arguments) => {
+            hosts::partial::run_partial_failure_test(arguments, namespace_error).await
+        }
         Command::Split(arguments) => split::run_split_test(arguments).await,
         Command::DirectReads(arguments) => {
             direct_reads::run_direct_reads_benchmark(arguments, namespace_error).await

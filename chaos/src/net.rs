@@ -163,7 +163,7 @@ impl TestNetwork {
 }
 
 /// Runs a program with `input` on its standard input.
-fn run_command(program: &str, arguments: &[&str], input: &str) -> Result<()> {
+pub(crate) fn run_command(program: &str, arguments: &[&str], input: &str) -> Result<()> {
     let mut child = Command::new(program)
         .args(arguments)
         .stdin(Stdio::piped())

@@ -309,6 +309,15 @@ async fn run_on_new_cluster(
         &report.faults,
         run_start_unix_us,
     ));
+    let logs = cluster.logs();
+    let may_fill_disks = report
+        .faults
+        .iter()
+        .any(|fault| fault.kind == FaultKind::FillDisk);
+    let log_lines = logs.values().flat_map(|log| log.lines());
+    report
+        .violations
+        .extend(checks::spread::check_spread(log_lines, may_fill_disks));
     if let Some(stripe_table) = stripe_table {
         let (cluster_dir, forbid_orphans) = (run_dir.join("cluster"), arguments.no_orphans);
         let disk_check_task = tokio::task::spawn_blocking(move || {

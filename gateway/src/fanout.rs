@@ -20,16 +20,23 @@
 //! continues with that map.
 //!
 //! A [`DurableStripe`] can only be built from an acknowledgement of every shard.
+//!
+//! Under the [spread rule](ClusterMap::has_spread_rule), a copy is never accepted on a node that
+//! already has four. If a stripe turns out to be too wide for the nodes that are left, the fan-out
+//! fails with [`FanoutError::NeedsRewrite`], and the caller writes the data again.
 
 mod availability;
 mod placement;
 mod substitutes;
+
+pub(crate) use availability::write_shape;
 
 use crate::failpoints;
 use crate::memory::{RecordBuffer, RecordBufferGuard};
 use crate::nodes::{Credit, Inbox, NodeError, StoreAck, StoreResponse};
 use crate::shared::GatewayState;
 use crate::stripe::{AddressedStripe, EncodedStripe, StripeError};
+use availability::ShardLimits;
 use placement::{Placement, PlacementReservation};
 use std::collections::VecDeque;
 use std::future::Future;
@@ -43,9 +50,9 @@ use tenfour_ops::transport::TransportSet;
 use tenfour_placement::{ClusterMap, Tolerance};
 use tenfour_rdma::Frozen;
 use tenfour_types::Scaled;
-use tenfour_types::limits::TOTAL_SHARDS;
+use tenfour_types::limits::{PARITY_SHARDS, TOTAL_SHARDS};
 use tenfour_types::shard_service::ShardError;
-use tenfour_types::{DiskId, Epoch, NodeId, PlacementOverride, ShardIndex, StripeRow};
+use tenfour_types::{DiskId, Epoch, NodeId, PlacementOverride, Shape, ShardIndex, StripeRow};
 use tokio::time::{Instant, sleep_until, timeout};
 
 /// How long to wait for a shard's initial disk before accepting a copy on a substitute disk that
@@ -53,6 +60,8 @@ use tokio::time::{Instant, sleep_until, timeout};
 const INITIAL_DISK_GRACE_PERIOD: Duration = Duration::from_millis(500);
 /// Maximum number of disks tried for one shard before the write fails.
 const ATTEMPTS_PER_SHARD_MAX: usize = 8;
+/// Maximum number of times that the same data is written again after [`FanoutError::NeedsRewrite`].
+pub(crate) const REWRITES_MAX: usize = 3;
 
 /// Why a stripe could not be stored.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -62,6 +71,18 @@ pub(crate) enum FanoutError {
     /// Too many disks are full. The message names them.
     #[error("{0}")]
     Full(String),
+    /// The stripe cannot keep the spread rule. Its data may still be stored in new stripes, whose
+    /// shape [`write_shape`] returns.
+    #[error("{0}")]
+    NeedsRewrite(String),
+}
+
+impl FanoutError {
+    fn too_wide(shape: Shape) -> Self {
+        Self::NeedsRewrite(format!(
+            "too few nodes are usable for a {shape} stripe to survive the loss of one"
+        ))
+    }
 }
 
 impl From<StripeError> for FanoutError {
@@ -120,25 +141,37 @@ impl DurableStripe {
 }
 
 /// Writes a stripe to the nodes. Calls `on_buffers_final` just before the shards are sent. By then
-/// the shard headers are written, and the stripe's buffers no longer change.
+/// the shard headers are written, and the stripe's buffers no longer change. It has always been
+/// called if the error is [`FanoutError::NeedsRewrite`].
 pub(crate) async fn write_stripe_shards(
     gateway_state: &GatewayState,
     encoded_stripe: EncodedStripe,
     on_buffers_final: impl FnOnce(&AddressedStripe),
 ) -> Result<DurableStripe, FanoutError> {
     let deadline = Instant::now() + gateway_state.write_timeout;
-    let PlacementReservation {
-        map,
-        placement,
-        min_tolerance,
-        credits,
-    } = placement::reserve_placement(
+    let reservation = placement::reserve_placement(
         gateway_state,
         encoded_stripe.id(),
         encoded_stripe.shape(),
         deadline,
     )
-    .await?;
+    .await;
+    let PlacementReservation {
+        map,
+        placement,
+        min_tolerance,
+        has_spread_rule,
+        credits,
+    } = match reservation {
+        Ok(reservation) => reservation,
+        Err(error @ FanoutError::NeedsRewrite(_)) => {
+            // These headers are never sent.
+            let unused_disks = [DiskId(0); TOTAL_SHARDS];
+            on_buffers_final(&encoded_stripe.write_headers(&unused_disks, Epoch::default())?);
+            return Err(error);
+        }
+        Err(error) => return Err(error),
+    };
     failpoints::trigger(failpoints::CREDITED);
     let substitute_count = placement
         .initial_disks
@@ -157,6 +190,7 @@ pub(crate) async fn write_stripe_shards(
         map,
         placement,
         min_tolerance,
+        has_spread_rule,
         stripe: &stripe,
         inbox: Inbox::new(),
         attempts: Vec::with_capacity(TOTAL_SHARDS),
@@ -175,6 +209,9 @@ pub(crate) async fn write_stripe_shards(
         .await
         .and_then(|()| fanout.check_min_tolerance());
     fanout.trace_outstanding_attempts();
+    if write_result.is_ok() {
+        fanout.assert_and_log_spread();
+    }
     let Fanout {
         map,
         placement,
@@ -217,6 +254,8 @@ struct Fanout<'a> {
     /// The failure tolerance (nodes and disks) that was required when the placement was chosen.
     /// Later checks of this write never require more.
     min_tolerance: Tolerance,
+    /// Whether the spread rule applied when the placement was chosen.
+    has_spread_rule: bool,
     stripe: &'a AddressedStripe,
     inbox: Arc<Inbox<StoreResponse>>,
     attempts: Vec<ShardWriteAttempt<'a>>,
@@ -345,6 +384,9 @@ impl<'a> Fanout<'a> {
                     }
                     inbox.take_now().into_iter().for_each(|response| self.handle_response(response));
                     self.accept_standby_copies();
+                    if shape.shards().any(|index| self.lacks_accepted_copy(index)) {
+                        self.check_shape()?;
+                    }
                     self.hedge_overdue_shards();
                     next_check_at = Instant::now() + self.gateway_state.nodes.store_hedge_delay();
                 }
@@ -434,14 +476,54 @@ impl<'a> Fanout<'a> {
     fn record_durable_copy(&mut self, shard_index: ShardIndex, disk: DiskId, ack: StoreAck) {
         let is_standby = self.is_substitute_sharing_node(shard_index, disk)
             && self.is_initial_disk_pending(shard_index);
-        let copies = if is_standby {
-            &mut self.standby_copies
+        if is_standby {
+            self.standby_copies[shard_index.get()].get_or_insert((disk, ack));
         } else {
-            &mut self.accepted_copies
-        };
-        if let Some(entry @ None) = copies.get_mut(shard_index.get()) {
-            *entry = Some((disk, ack));
+            self.accept_copy(shard_index, disk, ack);
         }
+    }
+
+    /// Makes a durable copy the shard's recorded one, unless the shard already has one. If hedges
+    /// have meanwhile put as many shards on the copy's node as the spread rule allows, sends the
+    /// shard elsewhere instead.
+    fn accept_copy(&mut self, shard_index: ShardIndex, disk: DiskId, ack: StoreAck) {
+        if !self.lacks_accepted_copy(shard_index) {
+            return;
+        }
+        if self.has_spread_rule
+            && !ShardLimits::SPREAD_RULE.allows(&self.map, &self.accepted_disks(), disk)
+        {
+            return self.queue_next_attempt(shard_index);
+        }
+        self.accepted_copies[shard_index.get()] = Some((disk, ack));
+    }
+
+    fn accepted_disks(&self) -> Vec<DiskId> {
+        let copies = self.accepted_copies.iter().flatten();
+        copies.map(|(disk, _)| *disk).collect()
+    }
+
+    /// Asserts the spread rule for a durable stripe. Also logs the stripe's nodes, from which the
+    /// fault injection harnesses check the rule independently.
+    fn assert_and_log_spread(&self) {
+        let disks = self.accepted_disks().into_iter();
+        let mut nodes: Vec<u32> = disks
+            .filter_map(|disk| Some(self.map.node_of(disk)?.0))
+            .collect();
+        nodes.sort_unstable();
+        let max_shards_per_node = nodes.chunk_by(u32::eq).map(<[u32]>::len).max();
+        assert!(
+            !self.has_spread_rule || max_shards_per_node <= Some(PARITY_SHARDS),
+            "stripe {} breaks the spread rule: its shards are on nodes {nodes:?}",
+            self.stripe.id()
+        );
+        tracing::debug!(
+            target: "tenfour_spread",
+            stripe = %self.stripe.id(),
+            backup = self.stripe.id().is_backup(),
+            ?nodes,
+            "stripe is durable"
+        );
     }
 
     /// Accepts the standby copies of shards whose initial disk has failed or exceeded its grace
@@ -450,13 +532,9 @@ impl<'a> Fanout<'a> {
         for shard_index in self.stripe.shape().shards() {
             if self.lacks_accepted_copy(shard_index)
                 && !self.is_initial_disk_pending(shard_index)
-                && let Some(standby) = self
-                    .standby_copies
-                    .get_mut(shard_index.get())
-                    .and_then(Option::take)
-                && let Some(durable_copy) = self.accepted_copies.get_mut(shard_index.get())
+                && let Some((disk, ack)) = self.standby_copies[shard_index.get()].take()
             {
-                *durable_copy = Some(standby);
+                self.accept_copy(shard_index, disk, ack);
             }
         }
     }
@@ -485,7 +563,7 @@ impl<'a> Fanout<'a> {
         })
     }
 
-    /// Queues another attempt for every shard whose latest attempt is overdue.
+    /// Queues another attempt for every shard whose latest outstanding attempt is overdue.
     fn hedge_overdue_shards(&mut self) {
         let hedge_delay = self.gateway_state.nodes.store_hedge_delay();
         for shard_index in self.stripe.shape().shards() {
@@ -493,12 +571,10 @@ impl<'a> Fanout<'a> {
                 .attempts
                 .iter()
                 .rev()
-                .find(|attempt| attempt.shard_index == shard_index);
+                .find(|attempt| attempt.shard_index == shard_index && !attempt.is_finished);
             if self.lacks_accepted_copy(shard_index)
                 && self.standby_copies[shard_index.get()].is_none()
-                && latest_attempt.is_some_and(|attempt| {
-                    !attempt.is_finished && attempt.started_at.elapsed() >= hedge_delay
-                })
+                && latest_attempt.is_some_and(|attempt| attempt.started_at.elapsed() >= hedge_delay)
             {
                 increment(&self.gateway_state.counters.write_hedges);
                 self.queue_next_attempt(shard_index);

@@ -202,7 +202,7 @@ pub struct Gateway {
     pub(crate) state: Arc<GatewayState>,
     pub(crate) packer: Arc<Packer>,
     pub(crate) single_flight: SingleFlight,
-    readiness_checker: Arc<ReadinessChecker>,
+    pub(crate) readiness_checker: Arc<ReadinessChecker>,
 }
 
 impl Gateway {

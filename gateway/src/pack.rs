@@ -20,9 +20,9 @@ mod batch_timer;
 mod layout;
 
 use crate::failpoints;
-use crate::fanout::{DurableStripe, FanoutError, write_stripe_shards};
+use crate::fanout::{FanoutError, REWRITES_MAX, write_shape, write_stripe_shards};
 use crate::shared::GatewayState;
-use crate::stripe::{StripeBuilder, buffer_sizes};
+use crate::stripe::{EncodedStripe, StripeBuilder, buffer_sizes};
 use batch_timer::BatchTimer;
 use futures::future::join_all;
 use layout::{PackLayout, TINY_BYTES_MAX, plan_layout};
@@ -70,7 +70,8 @@ pub(crate) struct SmallObject {
     /// The object's encryption key. The object is encrypted only when it is copied into the stripe,
     /// because the ciphertext depends on its stripe id and offset.
     data_key: Option<DataKey>,
-    _budget_permit: OwnedSemaphorePermit,
+    /// Released once the object is in a stripe, whose memory then limits how many objects exist.
+    budget_permit: Option<OwnedSemaphorePermit>,
 }
 
 /// The location of an object that is durable but not yet committed.
@@ -185,7 +186,7 @@ impl Packer {
         Ok(permit.map(|permit| SmallObject {
             bytes: vec![0; size],
             data_key: data_key.cloned(),
-            _budget_permit: permit,
+            budget_permit: Some(permit),
         }))
     }
 
@@ -359,11 +360,23 @@ impl StripeBatch {
             .iter()
             .find_map(|pending_object| pending_object.trace.clone());
         let gateway_state = &self.packer.gateway_state;
-        let allowed_shapes = gateway_state.metadata.map().allowed_shapes();
-        let writes = split_to_fit(objects, *allowed_shapes.end())
-            .into_iter()
-            .map(|objects| write_stripe(self, group_id, &allowed_shapes, objects));
-        let write_future = gateway_state.counters.pack.time_future(join_all(writes));
+        let write_future = gateway_state.counters.pack.time_future(async {
+            let mut objects = objects;
+            for rewrite_count in 0..=REWRITES_MAX {
+                let narrowest_shape = *gateway_state.metadata.map().allowed_shapes().start();
+                let allowed_shapes = narrowest_shape..=write_shape(gateway_state);
+                let may_rewrite = rewrite_count < REWRITES_MAX;
+                let writes = split_to_fit(objects, *allowed_shapes.end())
+                    .into_iter()
+                    .map(|objects| {
+                        write_stripe(self, group_id, &allowed_shapes, objects, may_rewrite)
+                    });
+                objects = join_all(writes).await.into_iter().flatten().collect();
+                if objects.is_empty() {
+                    break;
+                }
+            }
+        });
         trace::scope(trace, write_future).await;
     }
 }
@@ -386,8 +399,8 @@ impl Drop for StripeBatch {
     }
 }
 
-/// Splits the objects, in order, into lists that each fit in one stripe of `shape`. Only very small
-/// clusters, whose stripes have few data shards, need more than one list.
+/// Splits the objects, in order, into lists that each fit in one stripe of `shape`. Only stripes
+/// with few data shards need more than one list.
 fn split_to_fit(objects: Vec<PendingObject>, shape: Shape) -> Vec<Vec<PendingObject>> {
     let (mut objects_by_stripe, mut stripe_bytes) = (Vec::<Vec<PendingObject>>::new(), 0);
     for object in objects {
@@ -406,32 +419,41 @@ fn split_to_fit(objects: Vec<PendingObject>, shape: Shape) -> Vec<Vec<PendingObj
     objects_by_stripe
 }
 
-/// Writes one stripe, and sends the result to each object's request.
+/// Writes one stripe, and sends the result to each object's request. If the stripe needs a rewrite
+/// and `may_rewrite` is set, returns the objects instead.
 async fn write_stripe(
     batch: &Arc<StripeBatch>,
     group_id: MetaGroupId,
     allowed_shapes: &RangeInclusive<Shape>,
-    objects: Vec<PendingObject>,
-) {
+    mut objects: Vec<PendingObject>,
+    may_rewrite: bool,
+) -> Vec<PendingObject> {
     let gateway_state = &*batch.packer.gateway_state;
     let stripe_ticket = gateway_state.lease.load().allocate_stripe(group_id);
-    let (small_objects, result_senders): (Vec<_>, Vec<_>) = objects
-        .into_iter()
-        .map(|pending_object| (pending_object.small_object, pending_object.result_sender))
-        .unzip();
-    let plaintext_lengths: Vec<usize> = small_objects
-        .iter()
-        .map(|small_object| small_object.bytes.len())
-        .collect();
-    match encode_and_write_stripe(
+    let encode_result = encode_stripe(
         gateway_state,
         stripe_ticket.id(),
         allowed_shapes,
-        small_objects,
+        &mut objects,
     )
-    .await
-    {
+    .await;
+    let write_result = match encode_result {
+        Ok((layout, encoded_stripe)) => {
+            match write_stripe_shards(gateway_state, encoded_stripe, |_| {}).await {
+                Ok(durable_stripe) => Ok((layout, durable_stripe)),
+                Err(FanoutError::NeedsRewrite(_)) if may_rewrite => return objects,
+                Err(error) => Err(WriteError::from(error)),
+            }
+        }
+        Err(error) => Err(error),
+    };
+    let (plaintext_lengths, result_senders): (Vec<usize>, Vec<_>) = objects
+        .into_iter()
+        .map(|object| (object.small_object.bytes.len(), object.result_sender))
+        .unzip();
+    match write_result {
         Ok((layout, durable_stripe)) => {
+            failpoints::trigger(failpoints::DURABLE);
             let transports = durable_stripe.transports();
             let stripe_row = durable_stripe.into_row();
             if result_senders.len() > 1 {
@@ -471,6 +493,7 @@ async fn write_stripe(
             let _ = result_sender.send(Err(error.clone()));
         }),
     }
+    Vec::new()
 }
 
 /// Copies the objects to their positions in the stripe, encrypting them if required.
@@ -478,12 +501,12 @@ fn fill_stripe(
     gateway_state: &GatewayState,
     buffers: Vec<Buffer>,
     (stripe_id, layout): (StripeId, &PackLayout),
-    objects: &[SmallObject],
+    objects: &[PendingObject],
 ) -> Option<StripeBuilder> {
     let mut builder = StripeBuilder::new(buffers, layout.geometry)?;
     let mut sorted_objects: Vec<_> = layout.object_ranges.iter().zip(objects).collect();
     sorted_objects.sort_unstable_by_key(|(range, _)| range.start);
-    for (range, small_object) in sorted_objects {
+    for (range, PendingObject { small_object, .. }) in sorted_objects {
         builder.pad_to(range.start);
         match &small_object.data_key {
             None => builder.append(&small_object.bytes),
@@ -504,13 +527,16 @@ fn fill_stripe(
     Some(builder)
 }
 
-async fn encode_and_write_stripe(
+async fn encode_stripe(
     gateway_state: &GatewayState,
     stripe_id: StripeId,
     allowed_shapes: &RangeInclusive<Shape>,
-    objects: Vec<SmallObject>,
-) -> Result<(PackLayout, DurableStripe), WriteError> {
-    let stored_lengths: Vec<usize> = objects.iter().map(SmallObject::stored_bytes).collect();
+    objects: &mut [PendingObject],
+) -> Result<(PackLayout, EncodedStripe), WriteError> {
+    let stored_lengths: Vec<usize> = objects
+        .iter()
+        .map(|object| object.small_object.stored_bytes())
+        .collect();
     let too_large_error =
         || WriteError::DisksUnavailable("the small objects do not fit in one stripe".to_owned());
     let layout = plan_layout(&stored_lengths, allowed_shapes).ok_or_else(too_large_error)?;
@@ -523,17 +549,16 @@ async fn encode_and_write_stripe(
             WriteError::Overloaded
         })?;
     failpoints::trigger(failpoints::LEASED);
-    let stripe_builder = fill_stripe(gateway_state, buffers, (stripe_id, &layout), &objects)
+    let stripe_builder = fill_stripe(gateway_state, buffers, (stripe_id, &layout), objects)
         .ok_or_else(too_large_error)?;
-    // The objects are now in the stripe, so release their memory budget.
-    drop(objects);
+    for object in objects {
+        object.small_object.budget_permit = None;
+    }
     let encode_future = gateway_state
         .counters
         .encode
         .time_future(stripe_builder.encode_yielding(stripe_id, &*gateway_state.codec));
     let encoded_stripe = encode_future.await.map_err(FanoutError::from)?;
     failpoints::trigger(failpoints::ENCODED);
-    let durable_stripe = write_stripe_shards(gateway_state, encoded_stripe, |_| {}).await?;
-    failpoints::trigger(failpoints::DURABLE);
-    Ok((layout, durable_stripe))
+    Ok((layout, encoded_stripe))
 }

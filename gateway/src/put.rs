@@ -18,12 +18,13 @@
 
 mod encrypted;
 mod planner;
+mod rewrite;
 mod small;
 
 use crate::commit::{Authorization, CommitError, QueryError};
 use crate::etag::{EtagOptions, HashError, StripeSubmitter};
 use crate::failpoints;
-use crate::fanout::{DurableStripe, FanoutError, write_stripe_shards};
+use crate::fanout::{DurableStripe, FanoutError, write_shape, write_stripe_shards};
 use crate::gateway::Gateway;
 use crate::memory::UserFlow;
 use crate::pack::StripeBatch;
@@ -38,11 +39,11 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
-use tenfour_encryption::plaintext_bytes;
+use tenfour_encryption::{DataKey, plaintext_bytes};
 use tenfour_erasure::geometry::StripeGeometry;
-use tenfour_metadata_client::StripeTicket;
 use tenfour_metadata_client::api::index::IndexSuccess;
 use tenfour_metadata_client::api::{IndexCommand, IndexRejection, Part};
+use tenfour_metadata_client::{Lease, StripeTicket};
 use tenfour_ops::attributes::{self, split_attributes};
 use tenfour_ops::counters::increment;
 use tenfour_ops::identity::VersionIdentity;
@@ -129,17 +130,20 @@ impl Gateway {
                 .await;
         }
         let metadata_lease = self.lease();
+        let stripe_writer = StripeWriter {
+            gateway_state,
+            lease: &metadata_lease,
+            group_id,
+            user_flow,
+            data_key: data_key.as_ref(),
+        };
 
         let mut etag_hasher = gateway_state
             .etag_factory
             .new_hasher(source.size(), EtagOptions::for_source(source));
         let mut writes_in_flight = FuturesUnordered::new();
         let mut written_stripes = WrittenStripes::default();
-        let mut planner = StripePlanner::new(
-            source.size(),
-            gateway_state.metadata.map().shape(),
-            data_key.is_some(),
-        );
+        let mut planner = StripePlanner::new(source.size(), data_key.is_some());
         for stripe_number in 0.. {
             // Wait for the first bytes before allocating, so that idle uploads hold no buffer.
             drive_writes_during(
@@ -149,7 +153,9 @@ impl Gateway {
             )
             .await??;
             planner.update_source_size(source.size());
-            let Some(geometry) = planner.plan_next_stripe(&gateway_state.memory) else {
+            let Some(geometry) =
+                planner.plan_next_stripe(&gateway_state.memory, || write_shape(gateway_state))
+            else {
                 break;
             };
             // 1. Allocate a stripe id under the gateway's metadata lease, and memory for one
@@ -225,13 +231,13 @@ impl Gateway {
             //    shard, and only then responds. Meanwhile the gateway hashes the data in the send
             //    buffers for the ETag.
             // 6. Shards whose disk is absent, failed or late go to substitute disks. The stripe row
-            //    records each shard's first durable copy. A crash leaves 0 to 14 shards (or copies
-            //    of shards), durable or not, as garbage.
+            //    records each shard's first durable copy. If too few nodes are left for the
+            //    stripe's shape, its data is written again in narrower stripes. A crash leaves
+            //    shards (or copies of shards), durable or not, as garbage.
             while writes_in_flight.len() >= STRIPES_IN_FLIGHT_MAX {
                 written_stripes.record_result(writes_in_flight.next().await)?;
             }
-            writes_in_flight.push(write_stripe(
-                gateway_state,
+            writes_in_flight.push(stripe_writer.write_stripe(
                 stripe_number,
                 stripe_ticket,
                 encoded_stripe,
@@ -380,46 +386,65 @@ where
     .await
 }
 
-/// A stripe of the object, after all its shards have become durable.
+/// The data of one planned stripe, after it has become durable.
 struct WrittenStripe {
     stripe_number: usize,
-    stripe_ticket: StripeTicket,
-    durable_stripe: DurableStripe,
+    /// The stripe itself, or the narrower stripes that replaced it, in object order.
+    durable_stripes: Vec<(StripeTicket, DurableStripe)>,
 }
 
-async fn write_stripe(
-    gateway_state: &GatewayState,
-    stripe_number: usize,
-    stripe_ticket: StripeTicket,
-    encoded_stripe: EncodedStripe,
-    hash_submitter: Option<StripeSubmitter>,
-) -> Result<WrittenStripe, FanoutError> {
-    let mut pending_hash = None;
-    let on_buffers_final = |stripe: &AddressedStripe| {
-        pending_hash = hash_submitter.map(|submitter| submitter.submit(stripe_number, stripe));
-    };
-    let write_future = gateway_state
-        .counters
-        .fanout
-        .time_future(write_stripe_shards(
-            gateway_state,
-            encoded_stripe,
-            on_buffers_final,
-        ));
-    let durable_stripe = trace::with_span("write stripe", write_future).await?;
-    failpoints::trigger(failpoints::DURABLE);
-    // Wait for the ETag hasher here, because it reads the stripe's memory. That memory must be free
-    // by the time the stripe counts as written.
-    if let Some(pending_hash) = pending_hash
-        && !pending_hash.wait().await
-    {
-        return Err(FanoutError::Unavailable(HashError.to_string()));
+/// Writes the stripes of one request to the nodes.
+struct StripeWriter<'a> {
+    gateway_state: &'a GatewayState,
+    lease: &'a Lease,
+    group_id: MetaGroupId,
+    user_flow: UserFlow,
+    data_key: Option<&'a DataKey>,
+}
+
+impl StripeWriter<'_> {
+    async fn write_stripe(
+        &self,
+        stripe_number: usize,
+        stripe_ticket: StripeTicket,
+        encoded_stripe: EncodedStripe,
+        hash_submitter: Option<StripeSubmitter>,
+    ) -> Result<WrittenStripe, FanoutError> {
+        let mut pending_hash = None;
+        let mut stored_chunks = Vec::new();
+        let on_buffers_final = |stripe: &AddressedStripe| {
+            pending_hash = hash_submitter.map(|submitter| submitter.submit(stripe_number, stripe));
+            stored_chunks.extend(stripe.object_chunks());
+        };
+        let write_future = self
+            .gateway_state
+            .counters
+            .fanout
+            .time_future(write_stripe_shards(
+                self.gateway_state,
+                encoded_stripe,
+                on_buffers_final,
+            ));
+        let durable_stripes = match trace::with_span("write stripe", write_future).await {
+            Ok(durable_stripe) => vec![(stripe_ticket, durable_stripe)],
+            Err(FanoutError::NeedsRewrite(_)) => {
+                Box::pin(self.rewrite(stripe_ticket.id(), stored_chunks)).await?
+            }
+            Err(error) => return Err(error),
+        };
+        failpoints::trigger(failpoints::DURABLE);
+        // Wait for the ETag hasher here, because it reads the stripe's memory. That memory must be
+        // free by the time the stripe counts as written.
+        if let Some(pending_hash) = pending_hash
+            && !pending_hash.wait().await
+        {
+            return Err(FanoutError::Unavailable(HashError.to_string()));
+        }
+        Ok(WrittenStripe {
+            stripe_number,
+            durable_stripes,
+        })
     }
-    Ok(WrittenStripe {
-        stripe_number,
-        stripe_ticket,
-        durable_stripe,
-    })
 }
 
 /// Written stripes, in order of completion.
@@ -447,12 +472,8 @@ impl WrittenStripes {
         self.stripes
             .sort_unstable_by_key(|stripe| stripe.stripe_number);
         let mut durable_data = DurableData::default();
-        for WrittenStripe {
-            stripe_ticket,
-            durable_stripe,
-            ..
-        } in self.stripes
-        {
+        let stripes = self.stripes.into_iter();
+        for (stripe_ticket, durable_stripe) in stripes.flat_map(|stripe| stripe.durable_stripes) {
             durable_data.transports.extend(durable_stripe.transports());
             let stripe_row = durable_stripe.into_row();
             let extent_bytes = if is_encrypted {
@@ -606,7 +627,9 @@ impl From<FanoutError> for WriteError {
     fn from(error: FanoutError) -> Self {
         match error {
             FanoutError::Full(reason) => Self::DisksFull(reason),
-            FanoutError::Unavailable(reason) => Self::DisksUnavailable(reason),
+            FanoutError::Unavailable(reason) | FanoutError::NeedsRewrite(reason) => {
+                Self::DisksUnavailable(reason)
+            }
         }
     }
 }

@@ -5,13 +5,15 @@
 
 use crate::nodes::{HealthView, NodeRegistry};
 use futures::future::join_all;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::api::IndexQuery;
+use tenfour_metadata_client::api::links::CLOCK_OFFSET_MAX;
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_ops::NotReady;
 use tenfour_placement::{ClusterMap, Slot};
-use tenfour_types::{BucketId, MetaGroupId, Scaled};
+use tenfour_types::{BucketId, MetaGroupId, NodeId, Scaled};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
@@ -26,6 +28,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Default)]
 pub(crate) struct ReadinessChecker {
     is_draining: AtomicBool,
+    /// How far this gateway's clock is ahead of the cluster's; 0 if that is unknown.
+    clock_offset_ms: AtomicI64,
     /// Locked during a probe, so that concurrent checks share its result.
     last_result: Mutex<Option<(Instant, Result<(), NotReady>)>>,
 }
@@ -40,6 +44,11 @@ impl ReadinessChecker {
         self.is_draining.load(Ordering::Relaxed)
     }
 
+    pub(crate) fn set_clock_offset(&self, offset_ms: Option<i64>) {
+        self.clock_offset_ms
+            .store(offset_ms.unwrap_or(0), Ordering::Relaxed);
+    }
+
     /// Returns `Ok` if the gateway can serve requests, or else the reason.
     pub(crate) async fn check(
         &self,
@@ -48,6 +57,12 @@ impl ReadinessChecker {
     ) -> Result<(), NotReady> {
         if self.is_draining() {
             return Err(NotReady::ShuttingDown);
+        }
+        let offset_ms = self.clock_offset_ms.load(Ordering::Relaxed);
+        if Duration::from_millis(offset_ms.unsigned_abs()) > CLOCK_OFFSET_MAX {
+            return Err(NotReady::WrongClock {
+                offset_seconds: offset_ms / 1000,
+            });
         }
         let mut last_result = self.last_result.lock().await;
         if let Some((checked_at, cached_result)) = &*last_result
@@ -59,7 +74,12 @@ impl ReadinessChecker {
             .as_ref()
             .is_none_or(|(_, cached_result)| cached_result.is_ok());
         let result = match probe_metadata(metadata).await {
-            Ok(()) => check_enough_shards_reachable(&metadata.map(), &nodes.view_for_writing()),
+            Ok(()) => {
+                let map = metadata.map();
+                let health = nodes.view_for_writing();
+                check_enough_shards_reachable(&map, &health)
+                    .and_then(|()| check_spread_reachable(&map, &health))
+            }
             Err((group, error)) => {
                 // The error includes internal network addresses, so it goes only to the log. The
                 // readiness response names just the group.
@@ -147,11 +167,33 @@ fn check_enough_shards_reachable(map: &ClusterMap, health: &HealthView) -> Resul
     })
 }
 
+/// Checks that this gateway reaches enough nodes to keep the spread rule, if enough are up. If they
+/// are not, other gateways cannot write either, and this one stays ready for reads.
+fn check_spread_reachable(map: &ClusterMap, health: &HealthView) -> Result<(), NotReady> {
+    let disks = map.disks.iter();
+    let writable_nodes: BTreeSet<NodeId> = disks
+        .filter(|(id, _)| map.accepts_substitute_shards(**id))
+        .map(|(_, disk)| disk.node)
+        .collect();
+    let connected_count = writable_nodes
+        .iter()
+        .filter(|node| health.is_connected_or_dormant(**node))
+        .count();
+    let can_write = |node_count| map.shape_for_usable_nodes(node_count).is_some();
+    if map.has_spread_rule() && can_write(writable_nodes.len()) && !can_write(connected_count) {
+        return Err(NotReady::TooFewNodesForWrites {
+            connected: connected_count,
+            total: writable_nodes.len(),
+        });
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use tenfour_placement::{Disk, DiskState, Node, NodeState, PlacementGroup};
-    use tenfour_types::{DiskId, NodeId};
+    use tenfour_types::DiskId;
 
     #[test]
     fn ten_of_fourteen_shards_must_be_reachable() {

@@ -28,6 +28,7 @@ pub mod config;
 pub mod disk;
 mod disk_state;
 mod disks;
+mod links;
 mod missing;
 pub mod offline_recovery;
 mod peer;
@@ -42,6 +43,7 @@ mod topology;
 pub use backups::BackupRetention;
 pub use collect::GarbageCollector;
 pub use config::{DiskConfig, GcConfig, NodeConfig, RepairConfig, ScrubConfig};
+pub use links::LinkProber;
 pub use missing::wait_for_any_disk;
 pub use repair::RepairTask;
 pub use scrub::NodeScrubbers;
@@ -270,6 +272,11 @@ impl Node {
     /// dropped. The file lists the current addresses of all nodes and metadata replicas.
     pub fn start_topology_file_updater(&self, metadata: Metadata) -> TopologyFileUpdater {
         TopologyFileUpdater::start(Arc::clone(&self.state), metadata)
+    }
+
+    /// Starts probing the links to other nodes, and reporting the broken ones.
+    pub fn start_link_probes(&self, metadata: Metadata) -> LinkProber {
+        LinkProber::start(self.config.clone(), metadata)
     }
 
     /// Periodically verifies all shards, until the returned handle is dropped.

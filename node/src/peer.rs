@@ -9,14 +9,17 @@
 //! - Received data is read only after its grant is sealed.
 //! - A connection is not reused after a request on it has timed out.
 
+use crate::config::NodeConfig;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
+use tenfour_placement::ClusterMap;
 use tenfour_rdma::{
-    Buffer, ConnectError, ConnectOptions, Connection, Domain, Endpoint, Received, Remote,
+    Buffer, ConnectError, ConnectOptions, Connection, Domain, DomainConfig, Endpoint, OpenError,
+    Received, Remote, all_and_optional_providers,
 };
 use tenfour_types::shard_service::{FromNode, Hello, ShardChecksums, ShardError, ToNode};
 use tenfour_types::{NodeId, Scaled, Wire};
@@ -196,6 +199,48 @@ impl Peer {
         self.pending_requests.lock().response_senders = None;
         self.connection.close().await;
     }
+}
+
+/// Opens a fabric domain for connections to other nodes.
+pub(crate) fn open_client_domain(
+    config: &NodeConfig,
+    purpose: &str,
+    pool_bytes: usize,
+) -> Result<Domain, OpenError> {
+    let (providers, optional_providers) = all_and_optional_providers(&config.fabric);
+    let name = format!("{purpose}-{}", config.node.0);
+    let mut domain_config =
+        DomainConfig::with_providers(providers, &name, config.cluster_key.clone(), pool_bytes);
+    domain_config.tunables = config.tunables.clone();
+    Domain::open_with_fallback(domain_config, &optional_providers)
+}
+
+/// Connects to the first of the node's endpoints that works. The error says why each one failed.
+pub(crate) async fn connect_to_node(
+    domain: &Domain,
+    own_hello: &Hello,
+    node: NodeId,
+    map: &ClusterMap,
+) -> Result<Peer, String> {
+    let hello = Hello {
+        node,
+        ..own_hello.clone()
+    };
+    let map_entry = map
+        .nodes
+        .get(&node)
+        .ok_or("the node is not in the cluster map")?;
+    // Choose the first endpoint based on both node ids, so that connections from different nodes
+    // spread over the peer's network interfaces.
+    let endpoint_offset = own_hello.node.0.wrapping_add(node.0) as usize;
+    let mut failures = Vec::new();
+    for endpoint in domain.candidate_endpoints(&map_entry.endpoints, endpoint_offset) {
+        match Peer::connect(domain, &endpoint, &hello).await {
+            Ok(peer) => return Ok(peer),
+            Err(error) => failures.push(format!("{endpoint}: {error}")),
+        }
+    }
+    Err(failures.join("; "))
 }
 
 impl Drop for Peer {

@@ -4,17 +4,19 @@
 //! 14 nodes, so the nodes with the least free space set the limit.
 //!
 //! A stripe's *tolerance* is the number of node failures that it survives. As nodes fill up, new
-//! stripes are spread over fewer nodes, which lowers their tolerance. Once the tolerance would fall
-//! below [`min_node_tolerance`], PUTs are rejected even if some nodes still have space.
+//! stripes are spread over fewer nodes, which lowers their tolerance, and then get narrower shapes.
+//! Once a stripe would survive no node failure, PUTs are rejected even if a node still has space.
 
-use crate::redundancy::{min_node_tolerance, tolerance_with_even_spread};
+use crate::redundancy::tolerance_with_even_spread;
+use crate::shape::{NODES_FOR_SPREAD_RULE, widest_shape_surviving_node_loss};
 use crate::tolerance::Tolerance;
 use tenfour_types::Shape;
 
 /// Bytes of shards that can still be stored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct FreeCapacity {
-    /// Bytes of shards that can be stored before PUTs are rejected.
+    /// Bytes of shards that can be stored before PUTs are rejected. Narrower stripes count with the
+    /// size that their data would have in the cluster's shape.
     pub shard_bytes: u64,
     /// The part of `shard_bytes` that can be stored without reducing the number of node failures
     /// that new stripes tolerate.
@@ -24,19 +26,23 @@ pub struct FreeCapacity {
 /// Returns the usable capacity for stripes of this `shape` (number of data shards).
 /// `free_bytes_per_node` must have an entry for every node, including nodes that are full.
 pub fn free_capacity(free_bytes_per_node: &[u64], shape: Shape) -> FreeCapacity {
-    capacity_for_tolerances(
+    let max_tolerance = tolerance_with_even_spread(free_bytes_per_node.len(), shape);
+    capacity_of_domains(
         free_bytes_per_node,
         shape,
-        tolerance_with_even_spread(free_bytes_per_node.len(), shape),
-        min_node_tolerance(free_bytes_per_node.len(), shape),
+        max_tolerance,
+        |node_count| match max_tolerance {
+            0 => Some(shape),
+            _ => Some(widest_shape_surviving_node_loss(node_count)?.min(shape)),
+        },
     )
 }
 
 /// Like [`free_capacity`], but takes the free bytes of each disk, grouped by node.
 ///
-/// Stripes must also survive a [minimum number of disk failures](Tolerance::required_when_full). In
-/// a small cluster, a few full disks can therefore stop writes even though every node has free
-/// space.
+/// On one or two nodes, stripes must also survive a [minimum number of disk
+/// failures](Tolerance::required_when_full). A few full disks can then stop writes even though every
+/// node has free space.
 pub fn free_capacity_by_disk(disk_free_bytes_by_node: &[Vec<u64>], shape: Shape) -> FreeCapacity {
     let node_free_bytes =
         |disk_free_bytes: &Vec<u64>| disk_free_bytes.iter().copied().fold(0, u64::saturating_add);
@@ -58,12 +64,23 @@ pub fn free_capacity_by_disk(disk_free_bytes_by_node: &[Vec<u64>], shape: Shape)
         return node_estimate;
     }
     let min_tolerance = max_tolerance.required_when_full();
-    let disk_estimate = capacity_for_tolerances(
+    let disk_estimate = capacity_of_domains(
         &disk_free_bytes_by_node.concat(),
         shape,
         max_tolerance.disk_losses,
-        min_tolerance.disk_losses,
+        |disk_count| {
+            (tolerance_with_even_spread(disk_count, shape) >= min_tolerance.disk_losses)
+                .then_some(shape)
+        },
     );
+    if disk_free_bytes_by_node.len() >= NODES_FOR_SPREAD_RULE && max_tolerance.node_losses > 0 {
+        return FreeCapacity {
+            bytes_at_full_tolerance: node_estimate
+                .bytes_at_full_tolerance
+                .min(disk_estimate.bytes_at_full_tolerance),
+            ..node_estimate
+        };
+    }
     // Each estimate respects only one limit: a stripe's shards per node, or its shards per disk.
     // Check both limits together, because the disks with free space may all be in one node.
     let stripes_fit = |bytes_per_shard: u64| {
@@ -99,23 +116,28 @@ pub fn free_capacity_by_disk(disk_free_bytes_by_node: &[Vec<u64>], shape: Shape)
 /// Returns the usable capacity, given the free bytes of each failure domain (node or disk).
 ///
 /// In the result, `bytes_at_full_tolerance` is what fits while stripes tolerate `max_tolerance`
-/// failures. `shard_bytes` is what fits while they tolerate at least `min_tolerance`.
-fn capacity_for_tolerances(
+/// failures. `shape_for_domains` returns the shape of the stripes that are written while the given
+/// number of domains have space, or `None` if PUTs are then rejected.
+fn capacity_of_domains(
     free_bytes_per_domain: &[u64],
-    shape: Shape,
+    cluster_shape: Shape,
     max_tolerance: usize,
-    min_tolerance: usize,
+    shape_for_domains: impl Fn(usize) -> Option<Shape>,
 ) -> FreeCapacity {
     let mut remaining_free_bytes = free_bytes_per_domain.to_vec();
     remaining_free_bytes.sort_unstable_by(|a, b| b.cmp(a));
     let mut capacity = FreeCapacity::default();
     while !remaining_free_bytes.is_empty()
-        && tolerance_with_even_spread(remaining_free_bytes.len(), shape) >= min_tolerance
+        && let Some(shape) = shape_for_domains(remaining_free_bytes.len())
     {
-        capacity.shard_bytes = capacity
-            .shard_bytes
-            .saturating_add(fill_with_stripes(&mut remaining_free_bytes, shape));
-        if tolerance_with_even_spread(remaining_free_bytes.len(), shape) >= max_tolerance {
+        let mut shard_bytes = fill_with_stripes(&mut remaining_free_bytes, shape);
+        if shape != cluster_shape {
+            shard_bytes = shape.bytes_excluding_parity(shard_bytes)
+                / cluster_shape.data_shard_count() as u64
+                * cluster_shape.total_shard_count() as u64;
+        }
+        capacity.shard_bytes = capacity.shard_bytes.saturating_add(shard_bytes);
+        if tolerance_with_even_spread(remaining_free_bytes.len(), cluster_shape) >= max_tolerance {
             capacity.bytes_at_full_tolerance = capacity.shard_bytes;
         }
         // Drop the full failure domains, which are at the end of the list. At least one domain is
@@ -220,16 +242,13 @@ mod tests {
     }
 
     #[test]
-    fn three_nodes_with_shortened_stripes_are_limited_by_the_fullest() {
+    fn two_of_three_nodes_take_narrower_stripes_once_the_third_is_full() {
         let shape = Shape::new(8).unwrap();
-        let capacity = super::free_capacity(&[400, 900, 900], shape);
-        assert_eq!(
-            (
-                capacity.shard_bytes,
-                shape.bytes_excluding_parity(capacity.shard_bytes)
-            ),
-            (1200, 800)
-        );
+        let capacity = super::free_capacity(&[400, 800, 800], shape);
+        assert_eq!(capacity.bytes_at_full_tolerance, 1200);
+        // 800 bytes as 8+4, and 400 as 4+4.
+        assert_eq!(shape.bytes_excluding_parity(capacity.shard_bytes), 1200);
+        assert_eq!(super::free_capacity(&[0, 0, 800], shape).shard_bytes, 0);
     }
 
     #[test]
@@ -237,15 +256,16 @@ mod tests {
         let free_per_node = |small_node_count: usize, large_node_count: usize| {
             [vec![640; small_node_count], vec![3072; large_node_count]].concat()
         };
+        // Once the small nodes are full, the three large ones take 8+4 stripes.
         assert_eq!(
             full_shape_capacity(&free_per_node(11, 3)),
             FreeCapacity {
-                shard_bytes: 640 * 14,
+                shard_bytes: 640 * 14 + (3072 - 640) * 2 / 10 * 14,
                 bytes_at_full_tolerance: 640 * 14
             }
         );
         assert_eq!(
-            full_shape_capacity(&[vec![0; 11], vec![3072; 3]].concat()),
+            full_shape_capacity(&[vec![0; 13], vec![3072]].concat()),
             FreeCapacity::default()
         );
         assert_eq!(
@@ -302,34 +322,35 @@ mod tests {
             1400,
             "three disks tolerate no disk failure anyway, so writes continue on two"
         );
-        assert_eq!(
-            usable_bytes(&[&[700; 8], &[700, 0], &[700, 0], &[700, 0]]),
-            0
+        assert!(
+            usable_bytes(&[&[700; 8], &[700, 0], &[700, 0], &[700, 0]]) >= 2800,
+            "with the spread rule, only a node's total free space matters"
         );
     }
 
     /// Writes stripes one at a time over all nodes with free space, starting with the node that has
-    /// the most. Capacities are in shards. Returns the number of stripes written.
+    /// the most. Capacities are in shards. Returns the data written, in full stripes.
     fn simulate_fill(shard_capacity_per_node: &[u64]) -> u64 {
-        let (mut remaining_shard_capacity, mut stripe_count) =
-            (shard_capacity_per_node.to_vec(), 0);
+        let mut remaining_shard_capacity = shard_capacity_per_node.to_vec();
+        let mut data_shard_count = 0;
         loop {
             remaining_shard_capacity.sort_unstable_by(|a, b| b.cmp(a));
             let node_count = remaining_shard_capacity
                 .iter()
                 .filter(|free_shard_count| **free_shard_count > 0)
                 .count();
-            if node_count == 0
-                || tolerance_with_even_spread(node_count, Shape::FULL)
-                    < min_node_tolerance(shard_capacity_per_node.len(), Shape::FULL)
-            {
-                return stripe_count;
+            let shard_count = match shard_capacity_per_node.len() {
+                ..4 => TOTAL_SHARDS,
+                _ => TOTAL_SHARDS.min(4 * node_count),
+            };
+            if node_count == 0 || shard_count == 4 {
+                return data_shard_count / 10;
             }
-            (0..TOTAL_SHARDS).for_each(|shard_index| {
+            (0..shard_count).for_each(|shard_index| {
                 remaining_shard_capacity[shard_index % node_count] =
                     remaining_shard_capacity[shard_index % node_count].saturating_sub(1);
             });
-            stripe_count += 1;
+            data_shard_count += shard_count as u64 - 4;
         }
     }
 

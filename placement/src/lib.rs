@@ -41,6 +41,7 @@ mod map;
 mod misplaced;
 mod moves;
 mod plan;
+mod racks;
 mod ranking;
 mod redundancy;
 mod shape;
@@ -56,7 +57,7 @@ pub use growth::{
 pub use map::{ClusterMap, Disk, DiskState, Node, NodeState, PlacementGroup, Slot};
 pub use moves::{PlannedMove, moves_between};
 pub use plan::{plan, reassign_lost_slots, rebalance};
-pub use redundancy::{Redundancy, min_node_tolerance, node_tolerance, tolerance_with_even_spread};
+pub use redundancy::{Redundancy, node_tolerance, tolerance_with_even_spread};
 pub use shape::{NODE_TOLERANCE_DEFAULT, NODE_TOLERANCE_MAX, widest_shape};
 pub use tolerance::Tolerance;
 

@@ -68,8 +68,8 @@ pub struct Disk {
 pub enum DiskState {
     /// In service.
     Up,
-    /// The disk has failed: a flush returned an error, or its directory disappeared. It is never
-    /// written again, and its slots move elsewhere.
+    /// The disk has failed: a flush returned an error, or its directory disappeared. It gets no
+    /// writes unless an operator returns it to service, and its slots move elsewhere.
     Poisoned,
     /// Taken out deliberately; its slots move elsewhere.
     Out,

@@ -10,9 +10,9 @@ use std::collections::BTreeMap;
 
 use tenfour_types::{DiskId, NodeId, Shape, ShardIndex, StripeRow};
 
-/// Number of node losses that a new stripe must survive, even when some disks are full. The same
-/// minimum applies to disk losses. A cluster that is too small to reach this number uses a lower
-/// minimum.
+/// Number of disk losses that a new stripe must survive when some disks are full, in a cluster that
+/// is too small for the [spread rule](ClusterMap::has_spread_rule). The same minimum applies to
+/// node losses. A cluster that cannot reach this number uses a lower minimum.
 pub(crate) const MIN_TOLERANCE_WHEN_FULL: usize = 2;
 
 /// The redundancy of one stripe.
@@ -53,7 +53,11 @@ impl ClusterMap {
     }
 
     /// Returns a usable disk that holds the shard, as far as the map can tell.
-    fn usable_disk_of_shard(&self, row: &StripeRow, index: ShardIndex) -> Option<DiskId> {
+    pub(crate) fn usable_disk_of_shard(
+        &self,
+        row: &StripeRow,
+        index: ShardIndex,
+    ) -> Option<DiskId> {
         match row.override_for(index) {
             Some(override_disk) => Some(override_disk).filter(|disk| self.is_usable(*disk)),
             None => self.disk_counted_for_redundancy(self.placement_group(row.group)?.slot(index)),
@@ -100,13 +104,6 @@ pub fn tolerance_with_even_spread(node_count: usize, shape: Shape) -> usize {
         shape,
     )
     .unwrap_or(0)
-}
-
-/// Returns the minimum number of node losses that a new stripe must survive. A write is rejected if
-/// full disks would force its stripe below this minimum. `up_node_count` includes nodes that are
-/// full.
-pub fn min_node_tolerance(up_node_count: usize, shape: Shape) -> usize {
-    tolerance_with_even_spread(up_node_count, shape).min(MIN_TOLERANCE_WHEN_FULL)
 }
 
 #[cfg(test)]
@@ -192,10 +189,6 @@ mod tests {
         assert_eq!(tolerances(4..=6), [1; 3]);
         assert_eq!(tolerances(7..=12), [2; 6]);
         assert_eq!(tolerances(13..=15), [3, 4, 4]);
-        assert_eq!(
-            [3, 6, 7, 14, 40].map(|nodes| min_node_tolerance(nodes, Shape::FULL)),
-            [0, 1, 2, 2, 2]
-        );
     }
 
     #[test]

@@ -6,7 +6,7 @@ use crate::redundancy::tolerance_with_even_spread;
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use tenfour_types::Shape;
-use tenfour_types::limits::{PARITY_SHARDS, TOTAL_SHARDS};
+use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS, TOTAL_SHARDS};
 
 /// Default value of [`ClusterMap::target_node_tolerance`].
 pub const NODE_TOLERANCE_DEFAULT: u8 = 1;
@@ -14,6 +14,8 @@ pub const NODE_TOLERANCE_DEFAULT: u8 = 1;
 /// write 1+4 stripes, which hold only 1 MiB each. A 5 GiB PUT would then have too many stripes to
 /// commit in one metadata command.
 pub const NODE_TOLERANCE_MAX: u8 = 2;
+/// Number of nodes from which on every new stripe must survive the loss of a node.
+pub(crate) const NODES_FOR_SPREAD_RULE: usize = 3;
 /// With at least this many nodes, full 10+4 stripes survive [`NODE_TOLERANCE_MAX`] node losses.
 const NODES_FOR_FULL_SHAPE: usize =
     TOTAL_SHARDS.div_ceil(PARITY_SHARDS / NODE_TOLERANCE_MAX as usize);
@@ -30,6 +32,11 @@ pub fn widest_shape(node_count: usize, target_node_tolerance: u8) -> Shape {
     Shape::all()
         .rfind(|shape| tolerance_with_even_spread(node_count, *shape) >= required_tolerance)
         .unwrap_or(Shape::FULL)
+}
+
+/// Returns the widest shape that survives the loss of one of `node_count` nodes, if any does.
+pub fn widest_shape_surviving_node_loss(node_count: usize) -> Option<Shape> {
+    Shape::new(DATA_SHARDS.min(PARITY_SHARDS * node_count.saturating_sub(1)))
 }
 
 impl ClusterMap {
@@ -49,6 +56,26 @@ impl ClusterMap {
             0 => Shape::FULL..=Shape::FULL,
             _ => Shape::NARROWEST..=self.shape(),
         }
+    }
+
+    /// Whether the *spread rule* applies: no node may get more than four shards of a new stripe, so
+    /// that the stripe survives the loss of any one node.
+    ///
+    /// It applies from three nodes on, however many of them are down or out. Below feature level 4
+    /// it takes four nodes, because every stripe has 14 shards.
+    pub fn has_spread_rule(&self) -> bool {
+        let min_node_count = match self.target_node_tolerance {
+            0 => TOTAL_SHARDS.div_ceil(PARITY_SHARDS),
+            _ => NODES_FOR_SPREAD_RULE,
+        };
+        self.count_nodes_with_disks(min_node_count, |_| true) == min_node_count
+    }
+
+    /// Returns the widest allowed shape that keeps the spread rule on `usable_node_count` nodes.
+    pub fn shape_for_usable_nodes(&self, usable_node_count: usize) -> Option<Shape> {
+        let allowed_shapes = self.allowed_shapes();
+        let shape = widest_shape_surviving_node_loss(usable_node_count)?.min(*allowed_shapes.end());
+        allowed_shapes.contains(&shape).then_some(shape)
     }
 
     /// Returns the number of node losses that new stripes will survive once rebalancing has
@@ -79,13 +106,23 @@ impl ClusterMap {
     /// is down or if all its disks have failed, because a temporary failure must not change the
     /// shape.
     fn count_member_nodes(&self, max_count: usize) -> usize {
+        self.count_nodes_with_disks(max_count, |state| state != NodeState::Out)
+    }
+
+    /// Counts, up to `max_count`, the nodes whose state is included and that are neither draining
+    /// nor waiting for admission.
+    fn count_nodes_with_disks(
+        &self,
+        max_count: usize,
+        is_included: impl Fn(NodeState) -> bool,
+    ) -> usize {
         let (mut member_nodes, mut nodes_with_poisoned_disk, mut nodes_with_inactive_disk) =
             (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
         for disk in self.disks.values() {
             if self
                 .nodes
                 .get(&disk.node)
-                .is_none_or(|node| node.state == NodeState::Out)
+                .is_none_or(|node| !is_included(node.state))
             {
                 continue;
             }
@@ -326,5 +363,52 @@ mod tests {
         map.target_node_tolerance = 2;
         assert!(map.to_bytes().ends_with(&short_encoding[1..]));
         assert_eq!(ClusterMap::from_bytes(&map.to_bytes()), Ok(map));
+    }
+
+    fn map_of_nodes(node_count: u32, target_node_tolerance: u8) -> ClusterMap {
+        let mut map = ClusterMap {
+            target_node_tolerance,
+            ..ClusterMap::default()
+        };
+        for id in 0..node_count {
+            let node = crate::Node {
+                endpoints: Vec::new(),
+                rack: String::new(),
+                state: NodeState::Up,
+            };
+            let disk = crate::Disk {
+                node: tenfour_types::NodeId(id),
+                weight: 1,
+                state: DiskState::Up,
+            };
+            map.nodes.insert(disk.node, node);
+            map.disks.insert(tenfour_types::DiskId(id), disk);
+        }
+        map
+    }
+
+    #[test]
+    fn spread_rule_counts_nodes_that_are_out_but_not_those_that_drain() {
+        assert!(!map_of_nodes(2, 1).has_spread_rule());
+        assert!(!map_of_nodes(3, 0).has_spread_rule());
+        assert!(map_of_nodes(4, 0).has_spread_rule());
+        let mut map = map_of_nodes(3, 1);
+        map.nodes.values_mut().next().unwrap().state = NodeState::Out;
+        assert!(map.has_spread_rule());
+        map.disks.values_mut().next().unwrap().state = DiskState::Draining;
+        assert!(!map.has_spread_rule());
+    }
+
+    #[test]
+    fn fewer_usable_nodes_get_narrower_shapes() {
+        let data_shard_counts = |map: ClusterMap| {
+            [0, 1, 2, 3, 4].map(|node_count| {
+                map.shape_for_usable_nodes(node_count)
+                    .map_or(0, Shape::data_shard_count)
+            })
+        };
+        assert_eq!(data_shard_counts(map_of_nodes(14, 1)), [0, 0, 4, 8, 10]);
+        assert_eq!(data_shard_counts(map_of_nodes(5, 2)), [0, 0, 4, 6, 6]);
+        assert_eq!(data_shard_counts(map_of_nodes(14, 0)), [0, 0, 0, 0, 10]);
     }
 }

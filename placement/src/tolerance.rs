@@ -21,6 +21,11 @@ impl Tolerance {
         node_losses: PARITY_SHARDS,
         disk_losses: PARITY_SHARDS,
     };
+    /// The tolerance that the [spread rule](ClusterMap::has_spread_rule) requires.
+    pub const ONE_NODE: Self = Self {
+        node_losses: 1,
+        disk_losses: 1,
+    };
     /// With this many nodes, a stripe always meets the [minimum
     /// tolerance](Self::required_when_full), even if each node has only one disk.
     pub const NODES_FOR_ANY_MIN_TOLERANCE: usize =
@@ -75,8 +80,9 @@ impl Tolerance {
         self.min_with(other) == other
     }
 
-    /// Returns the minimum tolerance that a new stripe must have when some disks are full. `self`
-    /// is the cluster's normal tolerance. A write that cannot reach the minimum is rejected.
+    /// Returns the minimum tolerance that a new stripe must have when some disks are full, in a
+    /// cluster without the [spread rule](ClusterMap::has_spread_rule). `self` is the cluster's
+    /// normal tolerance. A write that cannot reach the minimum is rejected.
     pub fn required_when_full(self) -> Self {
         self.min_with(Self {
             node_losses: MIN_TOLERANCE_WHEN_FULL,

@@ -66,7 +66,11 @@ pub fn reconcile_disk_health(mut status: ClusterStatus) -> ClusterStatus {
             let reason = match () {
                 () if !disk.healthy => continue,
                 () if map.is_lost(disk.disk) => {
-                    "it was declared lost and must be replaced".to_owned()
+                    format!(
+                        "it was declared lost, but opens again: if it is intact, run `tenfour admin \
+                         node return {}`; otherwise replace it",
+                        node_id.0
+                    )
                 }
                 () if current_operation_duration > HANG_THRESHOLD.scaled() => {
                     format!(

@@ -7,6 +7,7 @@
 
 use crate::health::{effective_map, find_silent_nodes};
 use crate::imports::{self, ImportStatus};
+use crate::links::tolerance_through_gateways;
 use crate::replication::{self, ReplicationByBucket};
 use crate::shapes::ShapesInUse;
 use crate::stripes::{StripeRedundancy, is_group_responsive};
@@ -189,7 +190,7 @@ impl ClusterHealth {
         silent_map_nodes.for_each(|(_, node)| node.state = NodeState::Down);
         let shapes = ShapesInUse::assume_none_wider(&status.map);
         Self {
-            tolerance: map.current_tolerance(shapes.widest),
+            tolerance: None,
             shapes,
             stripe_redundancy: StripeRedundancy {
                 has_scanned_all_misplaced: true,
@@ -205,13 +206,17 @@ impl ClusterHealth {
             effective_map: map,
             metadata_status,
         }
+        .with_shapes(shapes)
     }
 
     /// Sets the shapes, and recomputes the tolerance for the widest one. Call this before
     /// [`Self::with_stripe_redundancy`], because it overwrites the tolerance.
     pub fn with_shapes(self, shapes: ShapesInUse) -> Self {
+        let map = &self.effective_map;
+        let gateway_tolerance = tolerance_through_gateways(&self.status.links, map, shapes.widest);
+        let tolerance = map.current_tolerance(shapes.widest);
         Self {
-            tolerance: self.effective_map.current_tolerance(shapes.widest),
+            tolerance: tolerance.map(|lowest| lowest.min_with(gateway_tolerance.unwrap_or(lowest))),
             shapes,
             ..self
         }
@@ -243,6 +248,16 @@ impl ClusterHealth {
         self.metadata_status
             .tolerated_failures()
             .filter(|_| self.unavailable_groups.is_empty())
+    }
+
+    /// Whether some metadata group rejects new objects, because too few of its voters have space.
+    pub fn is_metadata_full(&self) -> bool {
+        let replicas = &self.status.links.replicas;
+        let has_space = |id: &&u64| replicas.get(id).is_none_or(|report| !report.disk.is_full());
+        self.metadata_status.group_statuses().any(|group| {
+            let full_count = group.voters.len() - group.voters.iter().filter(has_space).count();
+            full_count > 0 && 2 * full_count >= group.voters.len()
+        })
     }
 
     /// Whether every voter of every metadata group responds and has caught up.

@@ -10,15 +10,20 @@
 //! assigned to a disk.
 
 use crate::ReportError;
-use crate::health::{has_unreadable_placement_group, planned_node_tolerance};
+use crate::health::planned_node_tolerance;
+use crate::model::{ClusterHealth, HealthTimeLimits};
 use crate::shapes::ShapesInUse;
 use crate::stripes::{count_misplaced_shards, fetch_stored_bytes};
 use crate::units::ByteSize;
 use std::collections::BTreeMap;
-use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection};
+use std::time::Duration;
+use tenfour_metadata_client::api::{
+    ClusterCommand, ClusterQuery, ClusterRejection, ClusterResponse,
+};
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_placement::{ClusterMap, DiskState, NodeState, free_capacity, next_moves};
 use tenfour_types::limits::TOTAL_SHARDS;
+use tenfour_types::shard_service::DiskStatus;
 use tenfour_types::{DiskId, NodeId};
 use thiserror::Error;
 
@@ -213,23 +218,69 @@ pub async fn replace_node(
     ))
 }
 
-/// Puts a node that was marked out back into service. Its disks must still be intact.
+/// Puts a node that was marked out back into service, and also its lost disks that it has opened
+/// again. The disks must be intact.
 pub async fn return_to_service(
     metadata: &Metadata,
     node: NodeId,
 ) -> Result<String, NodeActionError> {
-    commit_cluster_command(
-        metadata,
-        ClusterCommand::SetNodeState {
-            node,
-            state: NodeState::Up,
-        },
-    )
-    .await?;
-    Ok(format!(
-        "node {} has been returned to service: start it now",
-        node.0
-    ))
+    let node_number = node.0;
+    let ClusterResponse::Status(status) = metadata.cluster_query(ClusterQuery::Status).await?
+    else {
+        return Err(ReportError::UnexpectedResponse("the metadata service".to_owned()).into());
+    };
+    let is_up = require_node_state(&status.map, node)? == NodeState::Up;
+    let mut lost_disks = node_disk_ids(&status.map, node);
+    lost_disks.retain(|disk| status.map.is_lost(*disk));
+    if !is_up {
+        let state = NodeState::Up;
+        commit_cluster_command(metadata, ClusterCommand::SetNodeState { node, state }).await?;
+        let disk_hint = if lost_disks.is_empty() {
+            ""
+        } else {
+            ", and then run this command again to return its lost disks"
+        };
+        return Ok(format!(
+            "node {node_number} has been returned to service: start it now{disk_hint}"
+        ));
+    }
+    let reported_disks = status
+        .disks
+        .get(&node)
+        .map(Vec::as_slice)
+        .unwrap_or_default();
+    let (open_disks, closed_disks): (Vec<_>, Vec<_>) = reported_disks
+        .iter()
+        .filter(|report| lost_disks.contains(&report.disk))
+        .partition(|report| report.healthy);
+    let list = |reports: &[&DiskStatus]| {
+        let names: Vec<String> = reports
+            .iter()
+            .map(|report| report.disk.to_string())
+            .collect();
+        names.join(", ")
+    };
+    let mut lines = Vec::new();
+    if !open_disks.is_empty() {
+        let disks = open_disks.iter().map(|report| report.disk).collect();
+        commit_cluster_command(metadata, ClusterCommand::ReturnDisks { node, disks }).await?;
+        lines.push(format!(
+            "returned to service on node {node_number}: {}; run `tenfour admin scrub` to verify \
+             the shards",
+            list(&open_disks)
+        ));
+    }
+    if !closed_disks.is_empty() {
+        lines.push(format!(
+            "still out of service on node {node_number}: {}; repair and mount the file system, \
+             restart the node, and run this command again",
+            list(&closed_disks)
+        ));
+    }
+    if lines.is_empty() {
+        lines.push(format!("node {node_number} is already in service"));
+    }
+    Ok(lines.join("\n"))
 }
 
 /// Declares a node and its disks lost, so that its shards are rebuilt elsewhere.
@@ -246,13 +297,7 @@ pub async fn declare_lost(
              is only for a node that is lost with its disks"
         )));
     }
-    if !accept_loss
-        && has_unreadable_placement_group(&map, ShapesInUse::fetch(metadata, &map).await.widest)
-    {
-        let reason = format!(
-            "without node {node_number}, some objects have too few shards and would be lost \
-             permanently. Start the other nodes that are down first"
-        );
+    if !accept_loss && let Some(reason) = describe_possible_loss(metadata, node).await? {
         return Err(NodeActionError::NeedsOverride {
             reason,
             flag: OverrideFlag::AcceptLoss,
@@ -274,6 +319,34 @@ pub async fn declare_lost(
     Ok(format!(
         "node {node_number} has been declared lost: its shards are being rebuilt on the other nodes"
     ))
+}
+
+/// Returns why objects may be lost for good without `node`, which is not up. Checks the stripes
+/// themselves, because those with misplaced shards can depend on any node.
+async fn describe_possible_loss(
+    metadata: &Metadata,
+    NodeId(node_number): NodeId,
+) -> Result<Option<String>, ReportError> {
+    let limits = HealthTimeLimits {
+        full_scan_timeout: Duration::ZERO,
+        ..HealthTimeLimits::for_exact_counts()
+    };
+    let health = ClusterHealth::collect(metadata, limits).await?;
+    Ok(if health.effective_map.groups.is_empty() {
+        None
+    } else if health.tolerance.is_none() {
+        Some(format!(
+            "without node {node_number}, some objects have too few shards and would be lost \
+             permanently. Start this node or the other nodes that are down first"
+        ))
+    } else {
+        (!health.stripe_redundancy.has_scanned_all_misplaced).then(|| {
+            format!(
+                "not all stripes could be checked, so objects may be lost permanently without \
+                 node {node_number}. Try again when `tenfour status` counts all stripes"
+            )
+        })
+    })
 }
 
 /// Stops a node from accepting new shards, in preparation for its removal. Fails if a placement

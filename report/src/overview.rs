@@ -6,12 +6,13 @@ use crate::imports::ImportStatus;
 use crate::lifecycle::LifecycleProgress;
 use crate::metadata_groups::health_per_group;
 use crate::model::{ClusterHealth, HealthTimeLimits};
+use crate::racks::RackTolerance;
 use crate::rebalancing::{RemainingMoves, nodes_awaiting_admission};
 use crate::space::SpaceUsage;
 use crate::verdict::Verdict;
 use crate::{
-    ReportError, backups, events, garbage, gateways, handles, locations, repair, replication,
-    scrub, space, splitting,
+    ReportError, backups, events, garbage, gateways, handles, links, locations, repair,
+    replication, scrub, space, splitting,
 };
 use futures::future::BoxFuture;
 use serde_json::{Value, json};
@@ -148,6 +149,10 @@ impl Overview {
             "metadata_split": splitting::as_json(&self.splits),
             "metadata_move": locations::as_json(self.group_locations.as_ref()),
             "metadata_groups": health_per_group(&self.health.metadata_status).map(|group| group.as_json()).collect::<Vec<_>>(),
+            "broken_links": links::broken_links_json(&status.links),
+            "wrong_clocks": links::wrong_clocks_json(&status.links),
+            "metadata_disks": links::metadata_disks_json(&status.links),
+            "racks": RackTolerance::of(&self.health).map(|racks| racks.as_json()),
             "disks_out": describe_offline_disks(status),
             "nodes": map.nodes.iter().map(|(id, node)| self.node_json(*id, node)).collect::<Vec<_>>(),
         })

@@ -303,13 +303,20 @@ mod tests {
         let empty_cluster_capacity = free_object_capacity(&status_with_usage(&map, [0; 14]));
         assert_eq!(
             (
-                empty_cluster_capacity.total_bytes >> 20,
-                empty_cluster_capacity.full_tolerance_bytes_left
+                empty_cluster_capacity.full_tolerance_bytes_left >> 20,
+                empty_cluster_capacity.total_bytes >> 20
             ),
-            (6300, empty_cluster_capacity.total_bytes),
-            "an empty cluster should have nearly 640 MiB for each of the ten data shards"
+            (6300, 11_087),
+            "nearly 640 MiB for each of ten data shards, and then 8+4 on the three large disks"
         );
-        let full_status = status_with_usage(&map, [635; 14]);
+        let used_mib_with_one_free_disk = std::array::from_fn(|node_index| {
+            if matches!(node_index, 11 | 12) {
+                3067
+            } else {
+                635
+            }
+        });
+        let full_status = status_with_usage(&map, used_mib_with_one_free_disk);
         assert_eq!(
             free_object_capacity(&full_status),
             FreeObjectCapacity {

@@ -154,6 +154,8 @@ pub struct StripeRedundancy {
     pub unreadable_count: u64,
     /// The lowest fault tolerance among the degraded stripes that are readable.
     pub worst_tolerance: Option<Tolerance>,
+    /// Whether the loss of one rack would make some degraded stripe unreadable.
+    pub has_stripe_dependent_on_rack: bool,
     /// Whether all stripes with misplaced shards were scanned. If not, the cluster's fault
     /// tolerance may be lower than reported.
     pub has_scanned_all_misplaced: bool,
@@ -267,6 +269,8 @@ impl StripeRedundancy {
             return;
         }
         self.degraded_count += 1;
+        self.has_stripe_dependent_on_rack =
+            self.has_stripe_dependent_on_rack || !map.survives_rack_loss(row);
         match map.stripe_tolerance(row) {
             None => self.unreadable_count += 1,
             Some(tolerance) => {
@@ -323,6 +327,7 @@ mod tests {
             |degraded_count, unreadable_count, worst_node_tolerance: Option<usize>| {
                 StripeRedundancy {
                     scanned_count: Some(9),
+                    has_stripe_dependent_on_rack: false,
                     degraded_count,
                     unreadable_count,
                     worst_tolerance: worst_node_tolerance.map(|node_losses| Tolerance {

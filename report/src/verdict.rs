@@ -7,11 +7,14 @@ use crate::gateways::{GatewayLease, describe_silent_gateways, gateway_leases};
 use crate::health::node_state_label;
 use crate::imports::ImportStatus;
 use crate::model::ClusterHealth;
+use crate::racks::RackTolerance;
 use crate::rebalancing::describe_nodes_awaiting_admission;
 use crate::space::{SpaceUsage, free_object_capacity};
 use crate::units::format_remaining;
-use crate::{events, repair, replication};
+use crate::{events, links, repair, replication};
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
+use tenfour_metadata_client::api::links::{CLOCK_OFFSET_MAX, Reporter};
 use tenfour_placement::{ClusterMap, NodeState, Tolerance};
 use tenfour_types::NodeId;
 
@@ -63,6 +66,10 @@ impl Verdict {
     pub fn new(health: &ClusterHealth) -> Self {
         let checks: [fn(&ClusterHealth) -> Option<Finding>; _] = [
             check_metadata,
+            check_metadata_space,
+            check_links,
+            check_clocks,
+            check_racks,
             check_space,
             check_gateways,
             check_stripe_redundancy,
@@ -93,6 +100,16 @@ impl Verdict {
             .chain(describe_nodes_awaiting_admission(map));
         let details = disk_and_node_lines
             .chain(describe_silent_gateways(status))
+            .chain(
+                links::describe_broken_links(&status.links)
+                    .into_iter()
+                    .skip(1),
+            )
+            .chain(
+                links::describe_wrong_clocks(&status.links)
+                    .into_iter()
+                    .skip(1),
+            )
             .chain(events::to_text(&health.event_backlogs))
             .chain(health.replication.iter().flat_map(replication::to_text))
             .collect();
@@ -184,6 +201,9 @@ fn check_nodes(health: &ClusterHealth) -> Finding {
         .unwrap_or_default();
     let are_all_in_service =
         down_node_ids.is_empty() && offline_disk_count == 0 && out_node_ids.is_empty();
+    let has_broken_gateway_link = status.links.broken_links.iter().any(|(reporter, report)| {
+        matches!(reporter, Reporter::Gateway(_)) && !report.unreachable_nodes.is_empty()
+    });
     let severity = match tolerance {
         None => Severity::Critical,
         Some(Tolerance { node_losses: 0, .. }) if planned_tolerance.node_losses > 0 => {
@@ -203,6 +223,15 @@ fn check_nodes(health: &ClusterHealth) -> Finding {
     };
     let active_node_count = active_node_ids.len();
     let availability_text = match (&down_node_ids[..], offline_disk_count, &out_node_ids[..]) {
+        ([], 0, []) if has_broken_gateway_link => {
+            let nodes = status
+                .links
+                .broken_links
+                .values()
+                .flat_map(|report| &report.unreachable_nodes);
+            let nodes = Vec::from_iter(BTreeSet::from_iter(nodes));
+            format!("Links to {} are broken", join_with_commas(&nodes))
+        }
         ([], 0, []) if active_node_count == 1 => "The only node is up".to_owned(),
         ([], 0, []) => format!("All {active_node_count} nodes are up"),
         ([], 0, [node_id]) => format!("{active_node_count} nodes are up, and {node_id} is out"),
@@ -215,6 +244,9 @@ fn check_nodes(health: &ClusterHealth) -> Finding {
         }
         ([], 1, _) => "A disk is out of service".to_owned(),
         ([], disk_count, _) => format!("{disk_count} disks are out of service"),
+        ([node_id], ..) if status.links.isolated_nodes.contains(node_id) => {
+            format!("Node {node_id} is running but unreachable (1 of {active_node_count} nodes)")
+        }
         ([node_id], ..) => {
             format!("Node {node_id} is not responding (1 of {active_node_count} nodes)")
         }
@@ -337,6 +369,60 @@ fn check_metadata(health: &ClusterHealth) -> Option<Finding> {
             ),
         },
     )
+}
+
+fn check_metadata_space(health: &ClusterHealth) -> Option<Finding> {
+    let low_disks = links::describe_low_metadata_disks(&health.status.links);
+    let (severity, problem) = match health.is_metadata_full() {
+        _ if low_disks.is_empty() => return None,
+        true => (
+            Severity::Critical,
+            "The metadata disks are full, so PUTs are rejected",
+        ),
+        false => (Severity::Warning, "A metadata disk is low on space"),
+    };
+    Some((
+        severity,
+        format!("{problem} ({}): free or add space.", low_disks.join(", ")),
+    ))
+}
+
+/// Reports the first broken link. The others are among the verdict's details.
+fn check_links(health: &ClusterHealth) -> Option<Finding> {
+    let line = links::describe_broken_links(&health.status.links)
+        .into_iter()
+        .next()?;
+    let text = format!("{}: check firewalls, routes and MTUs.", capitalize(&line));
+    Some((Severity::Warning, text))
+}
+
+/// Reports the first wrong clock. The others are among the verdict's details.
+fn check_clocks(health: &ClusterHealth) -> Option<Finding> {
+    let links = &health.status.links;
+    let line = capitalize(&links::describe_wrong_clocks(links).into_iter().next()?);
+    let rejects_requests = links.clock_offsets_ms.iter().any(|(reporter, offset_ms)| {
+        matches!(reporter, Reporter::Gateway(_))
+            && u128::from(offset_ms.unsigned_abs()) > CLOCK_OFFSET_MAX.as_millis()
+    });
+    Some(if rejects_requests {
+        let text = format!("{line}, and signed requests are rejected: correct the host's time.");
+        (Severity::Critical, text)
+    } else {
+        (
+            Severity::Warning,
+            format!("{line}: correct the host's time."),
+        )
+    })
+}
+
+fn check_racks(health: &ClusterHealth) -> Option<Finding> {
+    let racks = RackTolerance::of(health).filter(RackTolerance::has_concentrated_replicas)?;
+    let text = format!(
+        "Most metadata replicas are in rack {:?}, so its loss would stop the cluster: move replicas \
+         to other racks.",
+        racks.essential_for_metadata.first()?
+    );
+    Some((Severity::Warning, text))
 }
 
 fn check_space(ClusterHealth { status, .. }: &ClusterHealth) -> Option<Finding> {

@@ -83,6 +83,9 @@ pub enum Bug {
     /// In a direct read, a client requests a slow node's data from another process without first
     /// revoking that node's write access to the buffer.
     DirectGrantNotRevoked,
+    /// A gateway substitutes disks without a limit, so that one node may get any number of a
+    /// stripe's shards.
+    UnboundedSubstitution,
 }
 
 /// No planted bug has the given name.
@@ -91,7 +94,7 @@ pub enum Bug {
 pub struct UnknownBug;
 
 impl Bug {
-    pub const ALL: [Self; 26] = [
+    pub const ALL: [Self; 27] = [
         Self::AckBeforeFsync,
         Self::DirectoryNotFsynced,
         Self::DigestIgnored,
@@ -118,6 +121,7 @@ impl Bug {
         Self::HandleOutlivesPermission,
         Self::DirectReadUnverified,
         Self::DirectGrantNotRevoked,
+        Self::UnboundedSubstitution,
     ];
 
     /// Looks up a bug by name. The error lists the known names.
@@ -157,6 +161,7 @@ impl Bug {
             Self::HandleOutlivesPermission => "handle-outlives-right",
             Self::DirectReadUnverified => "direct-unverified",
             Self::DirectGrantNotRevoked => "direct-late-write",
+            Self::UnboundedSubstitution => "unbounded-substitution",
         }
     }
 }

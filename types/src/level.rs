@@ -8,8 +8,8 @@
 //! The cluster's level is never lowered, because older processes may be unable to read data that
 //! was stored at the higher level.
 //!
-//! Level 2 is release d270f17 and level 3 is release be64bb09. Both are frozen; new features go
-//! into level 4.
+//! Level 2 is release d270f17, level 3 is be64bb09 and level 4 is d580d240. All are frozen; new
+//! features go into level 5.
 //!
 //! **To add a metadata command or query**, append the new variant to its enum. [`VariantCounts`]
 //! records how many variants the enum had at each released level. A variant appended since the last
@@ -39,7 +39,7 @@ impl Level {
     /// The level assumed for releases that predate feature levels.
     pub const FIRST: Self = Self(1);
     /// The newest level that this build supports.
-    pub const NEWEST: Self = Self(4);
+    pub const NEWEST: Self = Self(5);
 
     /// Returns the newest level that this process supports.
     pub fn process_max() -> Self {
@@ -144,19 +144,23 @@ pub const DIRECT_READS_LEVEL: Level = Level(4);
 /// with the new group. If the quota usage of the moving keys is unknown, each group gets half.
 pub const SPLIT_QUOTA_SHARES_LEVEL: Level = Level(4);
 
+/// From this level on, processes probe their network links and report the broken ones. Metadata
+/// replicas that support it also hold pre-votes, and relay requests to the leader.
+pub const LINK_PROBES_LEVEL: Level = Level(5);
+
 /// The number of variants of a serialized enum at each released feature level, starting with
 /// [`Level::FIRST`].
 #[derive(Clone, Copy, Debug)]
 pub struct VariantCounts(&'static [u32]);
 
 /// Commands of metadata group 0, which holds the cluster state.
-pub const CLUSTER_COMMAND_COUNTS: VariantCounts = VariantCounts(&[15, 27, 44]);
+pub const CLUSTER_COMMAND_COUNTS: VariantCounts = VariantCounts(&[15, 27, 44, 45]);
 /// Queries of metadata group 0.
-pub const CLUSTER_QUERY_COUNTS: VariantCounts = VariantCounts(&[4, 11, 18]);
+pub const CLUSTER_QUERY_COUNTS: VariantCounts = VariantCounts(&[4, 11, 18, 23]);
 /// Commands of the other metadata groups, which hold the object metadata (the object index).
-pub const INDEX_COMMAND_COUNTS: VariantCounts = VariantCounts(&[9, 10, 21]);
+pub const INDEX_COMMAND_COUNTS: VariantCounts = VariantCounts(&[9, 10, 21, 32]);
 /// Queries of the metadata groups that hold the object index.
-pub const INDEX_QUERY_COUNTS: VariantCounts = VariantCounts(&[9, 13, 22]);
+pub const INDEX_QUERY_COUNTS: VariantCounts = VariantCounts(&[9, 13, 22, 28]);
 
 impl VariantCounts {
     /// Returns the feature level that introduced the enum variant of `value`.

@@ -113,3 +113,6 @@ pub const NODE_OUT_AFTER_MS: u64 = 600_000;
 pub const GATEWAY_OUT_AFTER_MS: u64 = 86_400_000;
 /// Interval between a node's heartbeats, milliseconds.
 pub const NODE_HEARTBEAT_MS: u64 = 500;
+/// Size of the padding of a link probe, bytes. It exceeds a jumbo frame, so that a probe fails on a
+/// path that drops large packets.
+pub const PROBE_PADDING_BYTES: usize = 9_500;

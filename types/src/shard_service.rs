@@ -231,6 +231,18 @@ pub enum ToNode {
         /// Id of the `Deliver` request.
         deliver_request_id: u32,
     },
+    /// Tests the link with a large message in each direction. Requires feature level 5.
+    Echo { request_id: u32, padding: String },
+}
+
+impl ToNode {
+    /// Returns an `Echo` request that is larger than any packet.
+    pub fn link_probe(request_id: u32) -> Self {
+        Self::Echo {
+            request_id,
+            padding: " ".repeat(crate::limits::PROBE_PADDING_BYTES),
+        }
+    }
 }
 
 impl Wire for ToNode {
@@ -304,6 +316,8 @@ pub enum FromNode {
         request_id: u32,
         result: Result<[u8; 32], DeliveryError>,
     },
+    /// Response to [`ToNode::Echo`].
+    Echo { request_id: u32, padding: String },
 }
 
 impl Wire for FromNode {
@@ -321,6 +335,7 @@ impl FromNode {
             | Self::Copies { request_id, .. }
             | Self::Topology { request_id, .. }
             | Self::DirectReadSupport { request_id, .. }
+            | Self::Echo { request_id, .. }
             | Self::Delivered { request_id, .. } => Some(*request_id),
             Self::Slots { .. } | Self::Stored { .. } => None,
         }

@@ -20,6 +20,16 @@ pub enum NotReady {
         /// Number of storage nodes in the cluster map.
         total: usize,
     },
+    /// Other gateways can store objects, but this one cannot spread them over enough nodes.
+    #[error(
+        "only {connected} of {total} writable nodes are reachable, too few to store objects safely"
+    )]
+    TooFewNodesForWrites { connected: usize, total: usize },
+    /// The gateway would reject the signatures of clients whose clocks are right.
+    #[error(
+        "this gateway's clock differs from the cluster's by {offset_seconds} s: correct the host's time"
+    )]
+    WrongClock { offset_seconds: i64 },
     /// Audit logging is mandatory, and the audit log cannot be written.
     #[error("{}", crate::audit::UNAVAILABLE_MESSAGE)]
     AuditLogUnavailable,

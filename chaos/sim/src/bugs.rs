@@ -8,7 +8,6 @@ use crate::Arguments;
 use crate::kernel::host::{CpuList, disable_aslr};
 use crate::world::{SeedOutcome, SeedProcess};
 use anyhow::{Result, bail};
-use clap::Parser;
 use std::fs;
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
@@ -26,7 +25,7 @@ type BugScenario = (Bug, &'static str, &'static [&'static str]);
 /// clients.
 const CORRUPTION_LOG_MESSAGE: &str = "shards arrived damaged but are intact";
 
-const SCENARIOS: [BugScenario; 22] = [
+const SCENARIOS: [BugScenario; 23] = [
     (
         Bug::AckBeforeFsync,
         "--plain --load-s 1 --faults blackout",
@@ -175,6 +174,12 @@ const SCENARIOS: [BugScenario; 22] = [
          pause@4:200+900,pause@5:200+900",
         &["I14"],
     ),
+    // One of three nodes is dead, so its shards go to the other two.
+    (
+        Bug::UnboundedSubstitution,
+        "--plain --nodes 3 --load-s 1 --clients 1 --faults kill@4:300+600",
+        &["I15"],
+    ),
 ];
 
 /// Options of `tenfour-sim bugs`.
@@ -253,8 +258,7 @@ fn find_failing_seed(
     (bug, options, expected_violations): &BugScenario,
     seed_count: u64,
 ) -> Result<Option<String>> {
-    let arguments =
-        Arguments::try_parse_from(std::iter::once("tenfour-sim").chain(options.split(' ')))?;
+    let arguments = Arguments::from_options(options)?;
     for seed in 1..=seed_count {
         let run_with_bug = |bug| {
             run_seed(

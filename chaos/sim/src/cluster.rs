@@ -22,7 +22,9 @@ use tenfour_types::TimeScale;
 use tokio::time::{Instant, sleep};
 
 /// The port on which every server listens.
-const SERVER_PORT: u16 = 9000;
+pub const SERVER_PORT: u16 = 9000;
+/// With four racks, 14 nodes survive the loss of any one.
+const RACK_COUNT: usize = 4;
 /// The port for tenfour's native (non-S3) client protocol. That protocol is designed for RDMA, but
 /// runs over TCP in the simulation. Gateways listen on this port. Storage nodes do too, if clients
 /// may read directly from them.
@@ -53,10 +55,19 @@ pub struct ClusterSize {
     pub gateway_count: usize,
 }
 
+/// The servers' options that differ between runs.
+#[derive(Clone, Copy, Debug)]
+pub struct ServerOptions {
+    pub use_direct_reads: bool,
+    pub use_backups: bool,
+    /// Whether a node that stays down is marked out, so that its shards are rebuilt elsewhere.
+    pub marks_nodes_out: bool,
+}
+
 /// The cluster's machines, numbered from 1: metadata replicas first, then nodes, then gateways.
 pub struct Cluster {
     size: ClusterSize,
-    use_direct_reads: bool,
+    options: ServerOptions,
     /// The `[cluster]` section of every configuration file.
     cluster_section: String,
     /// Machines that are stopped, or whose server has exited and is about to be restarted.
@@ -71,7 +82,7 @@ impl Cluster {
     pub async fn start(
         size: ClusterSize,
         time_scale: TimeScale,
-        use_direct_reads: bool,
+        options: ServerOptions,
     ) -> Result<(Self, Metadata)> {
         std::fs::create_dir("/common")?;
         write_private_text(Path::new("/common/cluster.key"), &"5a".repeat(32))?;
@@ -94,7 +105,7 @@ impl Cluster {
         write_private_text(Path::new(CLUSTER_SECTION_FILE), &cluster_section)?;
         let cluster = Self {
             size,
-            use_direct_reads,
+            options,
             cluster_section,
             stopped_machines: RefCell::default(),
             pending_restarts: RefCell::default(),
@@ -193,6 +204,10 @@ impl Cluster {
         self.machines_with_role(self.role(machine))
             .take_while(|other_machine| *other_machine <= machine)
             .count()
+    }
+
+    pub fn rack(&self, machine: MachineId) -> usize {
+        self.id_in_role(machine) % RACK_COUNT
     }
 
     /// Returns the URL of each gateway's S3 endpoint.
@@ -317,16 +332,23 @@ impl Cluster {
                 socket_address(peer_machine, SERVER_PORT)
             )
         });
+        let rack = self.rack(machine);
+        let node_out_after_ms = if self.options.marks_nodes_out {
+            10_000
+        } else {
+            0
+        };
+        let backup_interval_s = if self.options.use_backups { 2 } else { 0 };
         let role_section = match self.role(machine) {
             Role::Meta => format!(
                 "id = {id_in_role}\nlisten = \"{listen_address}\"\nfolder = \"{dir}/data\"\nbootstrap = \
-                 {}\nnode_out_after_ms = 0\ncredentials_file = \
+                 {}\nrack = \"r{rack}\"\nnode_out_after_ms = {node_out_after_ms}\ncredentials_file = \
                  \"/common/credentials\"\n[peers]\n{}",
                 id_in_role == 1,
                 peer_lines.collect::<String>()
             ),
             Role::Node => format!(
-                "id = {id_in_role}\nlisten = [\"{listen_address}\"]\nfabric = \"tcp\"\nstaging = \
+                "id = {id_in_role}\nrack = \"r{rack}\"\nlisten = [\"{listen_address}\"]\nfabric = \"tcp\"\nstaging = \
                  \"64MiB\"\nsegment = \"8MiB\"\n[[target]]\nid = {id_in_role}\nfolder = \
                  \"{dir}/target\"\ncapacity = \"1GiB\"\nreplace_lost = true\n"
             ),
@@ -335,7 +357,7 @@ impl Cluster {
             Role::Gateway => format!(
                 "name = \"gateway-{id_in_role}\"\nlisten = \"{listen_address}\"\nfabric = \"tcp\"\npool = \
                  \"128MiB\"\ncache = \"16MiB\"\ncodec = \"cpu\"\nmetadata_backup_every = \
-                 \"0s\"\nlifecycle_day = \"{}s\"\nmaster_key_file = \
+                 \"{backup_interval_s}s\"\nlifecycle_day = \"{}s\"\nmaster_key_file = \
                  \"/common/master.key\"\nencrypt = {}\nrdma_listen = [\"tcp:{}\"]\n\
                  rdma_memory = \"32MiB\"\nrdma_token_memory = \"0B\"\n",
                 expiry::LIFECYCLE_DAY.as_secs(),
@@ -345,7 +367,7 @@ impl Cluster {
         };
         let client_endpoint = format!("[\"tcp:{}\"]", socket_address(machine, RDMA_PORT));
         let direct_read_options = match self.role(machine) {
-            Role::Node if self.use_direct_reads => {
+            Role::Node if self.options.use_direct_reads => {
                 format!("client_listen = {client_endpoint}\nclient_memory = \"16MiB\"\n")
             }
             _ => String::new(),

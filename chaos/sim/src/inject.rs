@@ -1,6 +1,6 @@
 //! Injects the planned faults, and ends each one after its duration.
 
-use crate::cluster::{Cluster, Role};
+use crate::cluster::{Cluster, Role, SERVER_PORT};
 use crate::kernel::faults::{self, DiskFault};
 use crate::kernel::{self, MachineId};
 use crate::plan::{Fault, SimFaultKind};
@@ -54,9 +54,11 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
             sleep(fault.duration).await;
             cluster.start_server(machine);
         }
-        SimFaultKind::PowerCut | SimFaultKind::Blackout => {
-            let is_affected = |other_machine: &MachineId| {
-                *other_machine == machine || fault.kind == SimFaultKind::Blackout
+        SimFaultKind::PowerCut | SimFaultKind::RackLoss | SimFaultKind::Blackout => {
+            let is_affected = |other_machine: &MachineId| match fault.kind {
+                SimFaultKind::Blackout => true,
+                SimFaultKind::RackLoss => cluster.rack(*other_machine) == cluster.rack(machine),
+                _ => *other_machine == machine,
             };
             let affected_machines: Vec<MachineId> =
                 cluster.machines().filter(is_affected).collect();
@@ -94,6 +96,38 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
             set_links_cut(true);
             sleep(fault.duration).await;
             set_links_cut(false);
+        }
+        SimFaultKind::Firewall => {
+            let set_blocked = |is_blocked| {
+                for client in cluster.machines().filter(|client| *client != machine) {
+                    faults::set_port_blocked(client, machine, SERVER_PORT, is_blocked);
+                }
+            };
+            set_blocked(true);
+            sleep(fault.duration).await;
+            set_blocked(false);
+        }
+        SimFaultKind::CutPair => {
+            let other_machine = pick_peer(&cluster, machine, fault.random_parameter);
+            let set_cut = |is_cut| match (fault.random_parameter >> 32) % 3 {
+                0 => faults::set_port_blocked(machine, other_machine, SERVER_PORT, is_cut),
+                1 => faults::set_port_blocked(other_machine, machine, SERVER_PORT, is_cut),
+                _ => {
+                    faults::set_link_cut(machine, other_machine, is_cut);
+                    faults::set_link_cut(other_machine, machine, is_cut);
+                }
+            };
+            kernel::trace_message(&format!(
+                "machine {machine}: cut from machine {other_machine}"
+            ));
+            set_cut(true);
+            sleep(fault.duration).await;
+            set_cut(false);
+        }
+        SimFaultKind::SmallMtu => {
+            faults::set_small_mtu(machine, true);
+            sleep(fault.duration).await;
+            faults::set_small_mtu(machine, false);
         }
         SimFaultKind::Drain => {
             let node = NodeId(cluster.id_in_role(machine) as u32);
@@ -134,11 +168,13 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
                 sleep(reset_interval).await;
             }
         }
-        SimFaultKind::FullDisk | SimFaultKind::FailingDisk => {
-            let disk_fault = if fault.kind == SimFaultKind::FullDisk {
-                DiskFault::Full
-            } else {
-                DiskFault::Failing
+        SimFaultKind::FullDisk | SimFaultKind::FailingDisk | SimFaultKind::SlowDisk => {
+            let disk_fault = match fault.kind {
+                SimFaultKind::FullDisk => DiskFault::Full,
+                SimFaultKind::FailingDisk => DiskFault::Failing,
+                _ => DiskFault::Slow {
+                    extra_latency_ns: 100_000_000 + fault.random_parameter % 400_000_000,
+                },
             };
             faults::set_disk_fault(machine, Some(disk_fault));
             sleep(fault.duration).await;
@@ -165,6 +201,17 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
     }
     kernel::trace_message(&format!("machine {machine}: fault ended"));
     Ok(())
+}
+
+/// Picks a server that `machine` talks to. Replicas and gateways are preferred, since nodes would
+/// otherwise nearly always be picked.
+fn pick_peer(cluster: &Cluster, machine: MachineId, random_value: u64) -> MachineId {
+    let peers: Vec<MachineId> = cluster
+        .machines()
+        .filter(|peer| *peer != machine)
+        .filter(|peer| cluster.role(*peer) != Role::Node || cluster.id_in_role(*peer) == 1)
+        .collect();
+    peers[(random_value % peers.len() as u64) as usize]
 }
 
 /// Corrupts a node's stored data, and returns a description of the damage.

@@ -20,9 +20,11 @@
 mod bugs;
 mod cluster;
 mod inject;
+mod liveness;
 mod plan;
 mod replicas;
 mod run;
+mod soak;
 mod world;
 
 use anyhow::{Result, bail};
@@ -77,6 +79,13 @@ struct Arguments {
     /// through a gateway. Also adds a client that makes such reads.
     #[arg(long)]
     direct_reads: bool,
+    /// Back up the metadata every two seconds.
+    #[arg(long)]
+    backups: bool,
+    /// Inject one fault of a metadata replica and one of a node that never end. The other machines
+    /// must serve every request, and restore every stripe.
+    #[arg(long, conflicts_with = "faults")]
+    permanent: bool,
     /// Comma-separated fault kinds to inject at random, or `none` [default: all except `split`,
     /// `move`, `rollback`, `throttle` and `raft-panic`]. An entry of the form
     /// KIND@MACHINE:START+DURATION, such as `kill@18:500+200`, injects that exact fault with every
@@ -107,9 +116,51 @@ struct Arguments {
 enum SimCommand {
     /// Check that the simulation detects each planted bug (requires the feature planted-bugs).
     Bugs(bugs::BugsArguments),
+    /// Run fresh seeds with varied options for a given time, and print how to repeat each failure.
+    Soak(soak::SoakArguments),
 }
 
 impl Arguments {
+    /// Parses options that are separated by spaces.
+    fn from_options(options: &str) -> Result<Self> {
+        let words = std::iter::once("tenfour-sim").chain(options.split_whitespace());
+        Ok(Self::try_parse_from(words)?)
+    }
+
+    /// Returns the options that, with the seed and the planted bug, determine a run.
+    fn run_options(&self) -> Vec<String> {
+        let mut options = vec![
+            format!("--load-s={}", self.load_s),
+            format!("--metas={}", self.metas),
+            format!("--nodes={}", self.nodes),
+            format!("--gateways={}", self.gateways),
+            format!("--clients={}", self.clients),
+            format!("--bytes-max={}", self.bytes_max.0),
+            format!("--timeout-scale={}", self.timeout_scale),
+        ];
+        let flags = [
+            ("--direct-reads", self.direct_reads),
+            ("--plain", self.plain),
+            ("--backups", self.backups),
+            ("--permanent", self.permanent),
+        ];
+        let set_flags = flags.into_iter().filter(|(_, is_set)| *is_set);
+        options.extend(set_flags.map(|(flag, _)| flag.to_owned()));
+        options.extend(
+            self.faults
+                .iter()
+                .map(|(list, _)| format!("--faults={list}")),
+        );
+        options
+    }
+
+    fn describe_reproduction(&self, seed: u64) -> String {
+        let mut options = self.run_options();
+        options.extend(self.bug.map(|bug| format!("--bug={}", bug.name())));
+        let options = options.join(" ");
+        format!("to reproduce with a trace: tenfour-sim --seed {seed} {options} --trace trace.txt")
+    }
+
     fn fault_spec(&self) -> FaultSpec {
         let default_spec = || FaultSpec {
             random_kinds: SimFaultKind::default_kinds(),
@@ -132,6 +183,7 @@ pub fn main() -> ExitCode {
     let result = match &arguments.subcommand {
         _ if arguments.world => world::run_in_process(&arguments),
         Some(SimCommand::Bugs(bugs_arguments)) => bugs::search_for_bugs(bugs_arguments),
+        Some(SimCommand::Soak(soak_arguments)) => soak::soak(soak_arguments),
         None => run_seeds(&arguments),
     };
     match result {

@@ -8,7 +8,7 @@
 //! - all but one of the gateways.
 //!
 //! All faults end by the time the client load ends. After that, the cluster must serve all data
-//! again.
+//! again. [`plan_permanent_faults`] instead plans faults that never end.
 
 use crate::cluster::{Cluster, Role};
 use crate::kernel::{MachineId, Random};
@@ -72,6 +72,17 @@ pub enum SimFaultKind {
     Blackout,
     /// Start moving all shards off a node, then put the node back in service.
     Drain,
+    /// Block the other servers' connections to the machine, but not its own connections to them.
+    Firewall,
+    /// Cut the machine off from one other server: completely, or only its connections to that
+    /// server's port.
+    CutPair,
+    /// Drop the machine's large packets, but not its small ones.
+    SmallMtu,
+    /// Make the flushes and reads on the machine's disk take 100 to 500 ms longer.
+    SlowDisk,
+    /// Cut the power of all machines in the machine's rack.
+    RackLoss,
     /// Split a metadata group. Injected only if named in `--faults`, because adding it to the
     /// defaults would change the fault schedule of every seed.
     Split,
@@ -96,6 +107,11 @@ impl SimFaultKind {
             .copied()
             .filter(|kind| *kind != Self::Split && !kind.applies_only_to_replicas())
             .collect()
+    }
+
+    /// Whether the fault hits several machines, and so must not overlap another fault.
+    fn is_exclusive(self) -> bool {
+        matches!(self, Self::Blackout | Self::RackLoss)
     }
 
     fn applies_only_to_replicas(self) -> bool {
@@ -249,6 +265,38 @@ pub fn plan_faults(
     faults
 }
 
+/// Returns one fault of a metadata replica and one of a node. Both start during the load and outlast
+/// the run.
+pub fn plan_permanent_faults(seed: u64, load_duration: Duration, cluster: &Cluster) -> Vec<Fault> {
+    use SimFaultKind::{CutPair, Firewall, FullDisk, Kill, Partition, Pause, SlowDisk, SmallMtu};
+    let kinds_by_role: [(Role, &[SimFaultKind]); 2] = [
+        (
+            Role::Meta,
+            &[Kill, Pause, Partition, Firewall, CutPair, CutPair, SmallMtu],
+        ),
+        (
+            Role::Node,
+            &[
+                Kill, Pause, Partition, Firewall, CutPair, SmallMtu, SlowDisk, FullDisk,
+            ],
+        ),
+    ];
+    let mut rng = Random::new(seed ^ 0x7065_726d);
+    let plan_fault = |(role, kinds)| {
+        let machines: Vec<MachineId> = cluster.machines_with_role(role).collect();
+        Some(Fault {
+            start_offset: Duration::from_millis(rng.below(load_duration.as_millis() as u64)),
+            duration: Duration::from_hours(24),
+            machine: pick_random(&mut rng, &machines)?,
+            kind: pick_random(&mut rng, kinds)?,
+            random_parameter: rng.next_u64(),
+        })
+    };
+    let mut faults: Vec<Fault> = kinds_by_role.into_iter().filter_map(plan_fault).collect();
+    faults.sort_by_key(|fault| fault.start_offset);
+    faults
+}
+
 fn random_faults(
     seed: u64,
     load_duration: Duration,
@@ -336,19 +384,15 @@ fn is_within_budget(
         .filter(|fault| fault.kind.loses_data())
         .map(|fault| fault.machine)
         .collect();
-    // A blackout must not overlap another fault.
-    if overlapping_faults.any(|fault| {
-        fault.kind == SimFaultKind::Blackout || new_fault.kind == SimFaultKind::Blackout
-    }) {
+    if overlapping_faults.any(|fault| fault.kind.is_exclusive() || new_fault.kind.is_exclusive()) {
         return false;
     }
     let is_cluster_small = is_small_cluster(cluster.machines_with_role(Role::Node).count());
     // Some faults displace shards: the shards are written to substitute nodes instead of their
     // assigned ones. In a small cluster, a substitute may then hold more shards of a stripe than
     // the stripe can afford to lose. So allow no data loss after such a fault.
-    let may_displace_shards = |fault: &Fault| {
-        cluster.role(fault.machine) != Role::Meta || fault.kind == SimFaultKind::Blackout
-    };
+    let may_displace_shards =
+        |fault: &Fault| cluster.role(fault.machine) != Role::Meta || fault.kind.is_exclusive();
     if is_cluster_small
         && new_fault.kind.loses_data()
         && planned_faults.iter().any(may_displace_shards)

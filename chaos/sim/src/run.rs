@@ -4,13 +4,15 @@
 //! The history is the record of all client operations and their outcomes. A violation is a failed
 //! check of an invariant. `docs/TESTING.md` lists the invariants under ids such as I7.
 
-use crate::cluster::{Cluster, ClusterSize};
+use crate::cluster::{Cluster, ClusterSize, ServerOptions};
 use crate::inject::inject_faults;
 use crate::kernel;
-use crate::plan::{Fault, FaultSpec, SimFaultKind, plan_faults};
+use crate::liveness;
+use crate::plan::{Fault, FaultSpec, SimFaultKind, plan_faults, plan_permanent_faults};
 use anyhow::{Context, Result};
 use std::cell::RefCell;
 use std::path::Path;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -23,7 +25,7 @@ use tenfour_chaos::checks::convergence::{
 use tenfour_chaos::checks::disks;
 use tenfour_chaos::checks::handles;
 use tenfour_chaos::checks::replicas::ElectionMonitor;
-use tenfour_chaos::checks::{self, Violation};
+use tenfour_chaos::checks::{self, Violation, spread};
 use tenfour_chaos::load::direct::DirectReader;
 use tenfour_chaos::load::endpoint::{BUCKET, Endpoint};
 use tenfour_chaos::load::expiry;
@@ -38,7 +40,7 @@ use tenfour_daemon::internal_gateway::start_internal_gateway;
 use tenfour_types::TimeScale;
 use tenfour_types::bugs::RAFT_PANIC_FILE;
 use tokio::task::{JoinSet, LocalSet};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 
 /// Location and message of each panic in a simulated thread.
 static PANICS: Mutex<Vec<String>> = Mutex::new(Vec::new());
@@ -53,6 +55,9 @@ pub struct RunOptions {
     /// Whether clients also use a versioned bucket.
     pub use_versioned_bucket: bool,
     pub use_direct_reads: bool,
+    pub use_backups: bool,
+    /// Whether faults never end, in place of those of `fault_spec`.
+    pub has_permanent_faults: bool,
     pub fault_spec: FaultSpec,
     /// Factor applied to the servers' timeouts and delays.
     pub time_scale: TimeScale,
@@ -87,12 +92,14 @@ pub fn run_seed(seed: u64, options: &RunOptions) -> Result<RunResult> {
 }
 
 async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
-    let (cluster, metadata) = Cluster::start(
-        options.cluster_size,
-        options.time_scale,
-        options.use_direct_reads,
-    )
-    .await?;
+    kernel::watch_output(spread::LOG_MESSAGE);
+    let server_options = ServerOptions {
+        use_direct_reads: options.use_direct_reads,
+        use_backups: options.use_backups,
+        marks_nodes_out: options.has_permanent_faults,
+    };
+    let (cluster, metadata) =
+        Cluster::start(options.cluster_size, options.time_scale, server_options).await?;
     let cluster = Rc::new(cluster);
     let server_exits = Rc::new(RefCell::new(Vec::new()));
     let (supervised_cluster, supervisor_exit_log) = (Rc::clone(&cluster), Rc::clone(&server_exits));
@@ -181,8 +188,20 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
         load_end,
     );
     let election_task = tokio::task::spawn_local(election_monitor_future);
-    let faults = plan_faults(seed, options.load_duration, &options.fault_spec, &cluster);
-    let injection_errors = inject_faults(&cluster, &metadata, &faults, load_start).await;
+    let faults = if options.has_permanent_faults {
+        plan_permanent_faults(seed, options.load_duration, &cluster)
+    } else {
+        plan_faults(seed, options.load_duration, &options.fault_spec, &cluster)
+    };
+    let mut injection = pin!(inject_faults(&cluster, &metadata, &faults, load_start));
+    let injection_errors = if options.has_permanent_faults {
+        let settled_at = load_end + liveness::SETTLE_TIME;
+        timeout_at(settled_at, &mut injection)
+            .await
+            .unwrap_or_default()
+    } else {
+        injection.await
+    };
     client_tasks.join_all().await;
     // Wait for the permission changes in flight. Otherwise, the checks below could see the effect
     // of a change that is not in the history yet.
@@ -199,7 +218,11 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     };
     // Do the final writes before the final reads, so that the overwritten data is garbage-collected
     // while the reads are running.
-    let mut violations = verify_endpoints_accept_writes(&endpoints, &history_recorder, seed).await;
+    let mut violations = Vec::new();
+    if options.has_permanent_faults {
+        violations.extend(liveness::verify_service(&endpoints, &history_recorder, seed).await);
+    }
+    violations.extend(verify_endpoints_accept_writes(&endpoints, &history_recorder, seed).await);
     violations.extend(
         verify_all_data_readable(&endpoints, &history_recorder, seed)
             .await
@@ -218,9 +241,21 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
             .iter()
             .map(|error| Violation::new("I7", format!("{error:#}"))),
     );
+    let has_fault = |kind| faults.iter().any(|fault| fault.kind == kind);
+    // Draining one of three nodes leaves a cluster of two, which has no spread rule.
+    if options.cluster_size.node_count > 3 || !has_fault(SimFaultKind::Drain) {
+        let log_lines = kernel::take_watched_output();
+        let log_lines = log_lines.iter().map(String::as_str);
+        violations.extend(spread::check_spread(
+            log_lines,
+            has_fault(SimFaultKind::FullDisk),
+        ));
+    }
     // Wait for repair and garbage collection (convergence) only if there is no violation so far.
     // Lost data cannot be repaired, so the wait would only time out.
-    if violations.is_empty() {
+    if violations.is_empty() && options.has_permanent_faults {
+        violations.extend(liveness::verify_convergence(&metadata).await);
+    } else if violations.is_empty() {
         kernel::trace_message("everything was read back; waiting for all stripes to be intact");
         lifecycle_day_task.abort_all();
         let may_have_lost_data = faults.iter().any(|fault| fault.kind.loses_data());
@@ -279,7 +314,7 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     );
     Ok(RunResult {
         history,
-        faults,
+        faults: faults.clone(),
         violations,
     })
 }

@@ -53,34 +53,8 @@ impl SeedProcess {
         command
             .env_clear()
             .args(["--world", "--seed", &format!("{seed:020}")]);
-        command.args([
-            "--load-s",
-            &arguments.load_s.to_string(),
-            "--metas",
-            &arguments.metas.to_string(),
-        ]);
-        command.args([
-            "--nodes",
-            &arguments.nodes.to_string(),
-            "--gateways",
-            &arguments.gateways.to_string(),
-        ]);
-        command.args([
-            "--clients",
-            &arguments.clients.to_string(),
-            "--bytes-max",
-            &arguments.bytes_max.0.to_string(),
-        ]);
-        command.args(["--timeout-scale", &arguments.timeout_scale.to_string()]);
-        if arguments.direct_reads {
-            command.arg("--direct-reads");
-        }
-        if arguments.plain {
-            command.arg("--plain");
-        }
-        if let Some((fault_list, _)) = &arguments.faults {
-            command.args(["--faults", fault_list]);
-        }
+        command.args(arguments.run_options());
+        command.env("TENFOUR_LOG", tenfour_chaos::cluster::LOG_FILTER);
         if let Some(bug) = arguments.bug {
             command.env(ENV_VAR, bug.name());
         }
@@ -145,6 +119,8 @@ pub fn run_in_process(arguments: &Arguments) -> Result<bool> {
         max_object_bytes: arguments.bytes_max.0,
         use_versioned_bucket: !arguments.plain,
         use_direct_reads: arguments.direct_reads,
+        use_backups: arguments.backups,
+        has_permanent_faults: arguments.permanent,
         fault_spec: arguments.fault_spec(),
         time_scale: arguments.timeout_scale,
     };
@@ -247,40 +223,6 @@ fn format_summary(
             );
         }
     }
-    let mut repro_options = format!("--seed {seed} --load-s {}", arguments.load_s);
-    let _ = write!(
-        repro_options,
-        " --metas {} --nodes {}",
-        arguments.metas, arguments.nodes
-    );
-    let _ = write!(
-        repro_options,
-        " --gateways {} --clients {}",
-        arguments.gateways, arguments.clients
-    );
-    let _ = write!(repro_options, " --bytes-max {}", arguments.bytes_max.0);
-    if arguments.direct_reads {
-        repro_options += " --direct-reads";
-    }
-    let _ = write!(
-        repro_options,
-        "{}",
-        if arguments.plain { " --plain" } else { "" }
-    );
-    let _ = write!(
-        repro_options,
-        " --timeout-scale {}",
-        arguments.timeout_scale
-    );
-    if let Some(bug) = arguments.bug {
-        let _ = write!(repro_options, " --bug {}", bug.name());
-    }
-    if let Some((fault_list, _)) = &arguments.faults {
-        let _ = write!(repro_options, " --faults {fault_list}");
-    }
-    let _ = writeln!(
-        summary,
-        "  to reproduce with a trace: tenfour-sim {repro_options} --trace trace.txt"
-    );
+    let _ = writeln!(summary, "  {}", arguments.describe_reproduction(seed));
     summary
 }

@@ -11,6 +11,7 @@ pub mod listing;
 pub mod permissions;
 pub mod register;
 pub mod replicas;
+pub mod spread;
 pub mod versions;
 
 pub use crate::violation::Violation;

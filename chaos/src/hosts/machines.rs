@@ -1,10 +1,11 @@
 //! Simulates hosts with network namespaces. The first three hosts each run a metadata replica, a
-//! storage node and a gateway. The other hosts run only a storage node. Each process is started
-//! from its own configuration file, and no supervisor restarts it.
+//! storage node and a gateway. The other hosts run only a storage node. Each host is in a rack of
+//! its own. Each process is started from its own configuration file, and no supervisor restarts it.
 
+use crate::checks::spread;
 use crate::cluster::ROOT_CREDENTIALS;
 use crate::net::TestNetwork;
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::net::Ipv4Addr;
@@ -68,8 +69,44 @@ impl SimulatedHosts {
         )?)
     }
 
+    pub(super) fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    pub(super) fn address(&self, host_number: u32) -> Ipv4Addr {
+        self.addresses[&host_number]
+    }
+
+    /// Returns the process id of a running host's metadata replica (0), node (1) or gateway (2).
+    pub(super) fn process_id(&self, host_number: u32, role_index: usize) -> Result<u32> {
+        let processes = self.processes_by_host.get(&host_number);
+        let process = processes.and_then(|processes| processes.get(role_index));
+        process
+            .and_then(Child::id)
+            .context("the process is not running")
+    }
+
+    /// Fails if a gateway has stored a stripe that would not survive the loss of a host.
+    pub(super) fn check_spread(&self) -> Result<()> {
+        let log_path = |number| self.dir.join(format!("{}-gateway.log", host_name(number)));
+        let logs = (1..=INITIAL_HOST_COUNT).map(|number| fs::read_to_string(log_path(number)));
+        let logs: Vec<String> = logs.collect::<Result<_, _>>()?;
+        match spread::check_spread(logs.iter().flat_map(|log| log.lines()), false) {
+            Some(violation) => bail!("{}", violation.text),
+            None => Ok(()),
+        }
+    }
+
     /// Starts all processes of a host.
     pub(super) fn start_host(&mut self, host_number: u32) -> Result<()> {
+        self.start_host_with_environment(host_number, &[])
+    }
+
+    pub(super) fn start_host_with_environment(
+        &mut self,
+        host_number: u32,
+        environment: &[(&str, &str)],
+    ) -> Result<()> {
         let (name, is_first_boot) = (
             host_name(host_number),
             !self.processes_by_host.contains_key(&host_number),
@@ -95,6 +132,8 @@ impl SimulatedHosts {
                 .arg(&self.tenfour_binary)
                 .args([role, "--end-with-stdin", "--config"])
                 .arg(config_path)
+                .env("TENFOUR_LOG", crate::cluster::LOG_FILTER)
+                .envs(environment.iter().copied())
                 .stdin(Stdio::piped())
                 .stdout(log_file.try_clone()?)
                 .stderr(log_file)
@@ -143,7 +182,7 @@ impl SimulatedHosts {
         match role {
             "meta" => {
                 lines.push(format!(
-                    "id = {host_number}\nlisten = '{address}:9101'\nfolder = '{host_dir}/meta'\nbootstrap = {}\n\
+                    "id = {host_number}\nrack = 'rack-{host_number}'\nlisten = '{address}:9101'\nfolder = '{host_dir}/meta'\nbootstrap = {}\n\
                      replace_lost = true\ncredentials_file = '{root_dir}/credentials'\n[peers]",
                     host_number == 1 && is_first_boot
                 ));
@@ -153,7 +192,7 @@ impl SimulatedHosts {
             }
             "node" => {
                 lines.push(format!(
-                    "id = {host_number}\nlisten = ['{address}:9201']\nfabric = 'tcp'\nstaging = '64MiB'\n\
+                    "id = {host_number}\nrack = 'rack-{host_number}'\nlisten = ['{address}:9201']\nfabric = 'tcp'\nstaging = '64MiB'\n\
                      segment = '8MiB'"
                 ));
                 lines.extend((1..=DISKS_PER_HOST).map(|disk_number| {
@@ -174,6 +213,6 @@ impl SimulatedHosts {
     }
 }
 
-fn host_name(host_number: u32) -> String {
+pub(super) fn host_name(host_number: u32) -> String {
     format!("host-{host_number}")
 }

@@ -7,6 +7,7 @@
 //! reports that it is healthy and can tolerate a node failure again.
 
 mod machines;
+pub mod partial;
 
 use crate::checks::availability::RECOVERY_TIMEOUT;
 use crate::checks::convergence::REPAIR_TIMEOUT;
@@ -54,6 +55,15 @@ pub async fn run_host_loss_test(
     arguments: HostsArguments,
     namespace_error: Option<anyhow::Error>,
 ) -> Result<usize> {
+    run_on_hosts(&arguments, namespace_error, run_scenario).await
+}
+
+/// Creates the hosts and runs a test on them. Returns 1 if the test fails, and keeps their files.
+async fn run_on_hosts(
+    arguments: &HostsArguments,
+    namespace_error: Option<anyhow::Error>,
+    test: impl AsyncFnOnce(SimulatedHosts) -> Result<()>,
+) -> Result<usize> {
     if let Some(error) = namespace_error {
         ensure!(std::env::var_os("CI").is_none(), "{error:#}");
         println!("SKIPPED: {error:#}");
@@ -64,7 +74,7 @@ pub async fn run_host_loss_test(
         find_or_build_binary(arguments.tenfour.as_deref())?,
         dir.path(),
     )?;
-    let Err(error) = run_scenario(hosts).await else {
+    let Err(error) = test(hosts).await else {
         return Ok(0);
     };
     println!("FAILED: {error:#}");
@@ -72,13 +82,24 @@ pub async fn run_host_loss_test(
     Ok(1)
 }
 
-async fn run_scenario(mut hosts: SimulatedHosts) -> Result<()> {
+/// Starts the first three hosts, and creates the placement groups and the bucket.
+async fn start_cluster(hosts: &mut SimulatedHosts) -> Result<Metadata> {
     (1..=INITIAL_HOST_COUNT).try_for_each(|host_number| hosts.start_host(host_number))?;
     let metadata = connect_with_retry(&hosts.read_cluster_section()?, RECOVERY_TIMEOUT).await?;
     wait_for_nodes(&metadata, INITIAL_HOST_COUNT).await?;
     metadata
         .cluster_command(ClusterCommand::BuildPlacementGroups { count: None })
         .await??;
+    let client = hosts.create_s3_client(1)?;
+    retry_until_timeout(RECOVERY_TIMEOUT, async || {
+        Ok(client.create_bucket().await?)
+    })
+    .await?;
+    Ok(metadata)
+}
+
+async fn run_scenario(mut hosts: SimulatedHosts) -> Result<()> {
+    let metadata = start_cluster(&mut hosts).await?;
     let workload = Workload {
         clients_by_host: (1..=INITIAL_HOST_COUNT)
             .map(|host_number| Ok((host_number, hosts.create_s3_client(host_number)?)))
@@ -86,14 +107,11 @@ async fn run_scenario(mut hosts: SimulatedHosts) -> Result<()> {
         last_killed_host_number: Cell::new(None),
         acknowledged_objects: RefCell::default(),
     };
-    retry_until_timeout(RECOVERY_TIMEOUT, async || {
-        Ok(workload.live_gateway_client(0).create_bucket().await?)
-    })
-    .await?;
     tokio::select! {
-        result = kill_hosts_and_expand(&mut hosts, &metadata, &workload) => result,
-        result = workload.store_until_failure() => result,
+        result = kill_hosts_and_expand(&mut hosts, &metadata, &workload) => result?,
+        result = workload.store_until_failure() => result?,
     }
+    hosts.check_spread()
 }
 
 async fn kill_hosts_and_expand(

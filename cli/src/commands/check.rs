@@ -147,6 +147,9 @@ fn evaluate_health(
     {
         problems.push("disks are full, and PUTs are rejected".to_owned());
     }
+    if health.is_metadata_full() {
+        problems.push("the metadata disks are full, and PUTs are rejected".to_owned());
+    }
     if gateway_leases(status).next().is_none() {
         problems.push("no gateway is running".to_owned());
     } else if gateway_leases(status).all(|lease| lease.is_silent()) {
@@ -192,6 +195,10 @@ fn format_failures_suffix(health: &ClusterHealth) -> String {
             node_names(silent_node_ids),
         ),
         ("disks out of service", describe_offline_disks(status)),
+        (
+            "broken links",
+            tenfour_report::links::describe_broken_links(&status.links),
+        ),
     ];
     let mut failures_suffix = String::new();
     for (label, names) in labeled_names.iter().filter(|(_, names)| !names.is_empty()) {

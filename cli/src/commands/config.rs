@@ -6,6 +6,7 @@ use rand::RngExt;
 use serde::Serialize;
 use serde_json::json;
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use tenfour_daemon::config::{
@@ -54,8 +55,12 @@ pub struct NewArguments {
     /// Capacity to use on each disk, such as 18TB [default: the size of its file system].
     #[arg(long, value_name = "SIZE")]
     capacity: Option<String>,
+    /// Racks, such as a,b,c or 'rack-{1...4}'. The hosts are divided evenly among them, in order.
+    /// For any other division, name one rack per host.
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    racks: Vec<String>,
     /// Number of metadata replicas [default: 3, or 1 with fewer than three hosts]. They run on the
-    /// first hosts in --hosts. Five replicas tolerate the loss of two.
+    /// first hosts of each rack in turn. Five replicas tolerate the loss of two.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=7))]
     replicas: Option<u32>,
     /// Number of gateways, placed on the last hosts in --hosts. By default every host runs one.
@@ -119,6 +124,7 @@ fn create_cluster_files(arguments: &NewArguments) -> Result<()> {
         hosts,
         disks,
         capacity,
+        racks,
         replicas,
         gateways,
         json,
@@ -155,6 +161,16 @@ fn create_cluster_files(arguments: &NewArguments) -> Result<()> {
     if replica_count > host_count {
         bail!("{host_count} hosts are too few for {replica_count} metadata replicas");
     }
+    let rack_names = expand_name_patterns(racks).context("invalid --racks")?;
+    ensure!(
+        rack_names.len() <= host_count,
+        "{host_count} hosts are too few for {} racks",
+        rack_names.len()
+    );
+    let host_racks: Vec<Option<&String>> = (0..host_count)
+        .map(|host_index| rack_names.get(host_index * rack_names.len() / host_count))
+        .collect();
+    let replica_host_indexes = spread_over_racks(&host_racks, replica_count);
     let first_gateway_host_index =
         host_count.saturating_sub(gateways.map_or(host_count, |count| count as usize));
     let mut rng = rand::rng();
@@ -204,7 +220,10 @@ counters = "/run/tenfour/gateway.sock"    # for `tenfour top` and the exporter
             quote_as_toml(name),
             host_index + 1
         );
-        config_text += if host_index < replica_count {
+        if let Some(rack) = host_racks[host_index] {
+            config_text += &format!("rack = {}\n", quote_as_toml(rack));
+        }
+        config_text += if replica_host_indexes.contains(&host_index) {
             "meta = true\n"
         } else {
             ""
@@ -257,6 +276,19 @@ counters = "/run/tenfour/gateway.sock"    # for `tenfour top` and the exporter
     Ok(())
 }
 
+/// Returns the indexes of `count` hosts: the first of each rack, then the second, and so on.
+fn spread_over_racks(host_racks: &[Option<&String>], count: usize) -> Vec<usize> {
+    let mut host_indexes: Vec<usize> = (0..host_racks.len()).collect();
+    host_indexes.sort_by_cached_key(|index| {
+        let earlier_racks = host_racks[..*index].iter();
+        earlier_racks
+            .filter(|rack| **rack == host_racks[*index])
+            .count()
+    });
+    host_indexes.truncate(count);
+    host_indexes
+}
+
 /// Expands ranges such as `{1...14}` in a list of names.
 fn expand_name_patterns(patterns: &[String]) -> Result<Vec<String>> {
     let expand = |pattern: &String| {
@@ -271,6 +303,25 @@ fn expand_name_patterns(patterns: &[String]) -> Result<Vec<String>> {
         .map(expand)
         .collect::<Result<Vec<_>>>()?
         .concat())
+}
+
+/// Warns if most metadata replicas are in one rack, although there are enough racks to avoid that.
+fn warn_if_replicas_share_rack(shared_config: &SharedConfig) {
+    let hosts = || shared_config.hosts.iter();
+    let racks: BTreeSet<&String> = hosts().filter_map(|host| host.rack.as_ref()).collect();
+    let replica_hosts = || hosts().filter(|host| host.replica_id().is_some());
+    let holds_half_of_replicas = |rack: &&&String| {
+        let in_rack = replica_hosts().filter(|host| host.rack.as_ref() == Some(**rack));
+        2 * in_rack.count() >= replica_hosts().count()
+    };
+    if racks.len() >= 3
+        && let Some(rack) = racks.iter().find(holds_half_of_replicas)
+    {
+        report_info(&format!(
+            "warning: the metadata service would stop if rack {rack:?} were lost: set `meta = true` \
+             on hosts in different racks"
+        ));
+    }
 }
 
 fn warn_if_low_fault_tolerance(disks_per_node: &[usize], replica_count: usize) {
@@ -418,6 +469,7 @@ fn check_config(arguments: &CheckArguments) -> Result<()> {
                 .filter(|process| process.role == "meta")
                 .count(),
         );
+        warn_if_replicas_share_rack(&shared_config);
         let host_name = host.clone().or_else(|| std::env::var("TENFOUR_HOST").ok());
         match host_name.map_or_else(
             || shared_config.this_host(),
@@ -589,6 +641,7 @@ mod tests {
             hosts: vec!["storage-{1...4}.lan".into(), "storage-5.lan".into()],
             disks: vec!["/mnt/disk-{1...2}/tenfour".into()],
             capacity: Some("18TB".into()),
+            racks: Vec::new(),
             replicas: None,
             gateways: Some(2),
             json: false,

@@ -140,6 +140,9 @@ impl StatusReport {
         );
         session.print(stripes::to_text(&overview.health.stripe_redundancy));
         session.print(overview.health.shapes.to_text(cluster_map));
+        if let Some(racks) = tenfour_report::racks::RackTolerance::of(&overview.health) {
+            session.print(racks.to_text());
+        }
         session.print(space::to_text(status));
         session.print(repair::to_text(status));
         session.print(garbage::to_text(status));
@@ -216,7 +219,9 @@ impl StatusReport {
                 .map_or("-".to_owned(), |silent_ms| format!("{silent_ms} ms"));
             vec![
                 node_id.to_string(),
-                if health.is_suspected(*node_id) {
+                if status.links.isolated_nodes.contains(node_id) {
+                    "UNREACHABLE"
+                } else if health.is_suspected(*node_id) {
                     "suspect"
                 } else {
                     node_state_label(cluster_map, *node_id)

@@ -1,5 +1,5 @@
 //! Tests a cluster whose disks have unequal sizes, and writes until it is full. Acknowledged
-//! objects must survive the loss of two nodes. `tenfour status` and the metrics must agree on the
+//! objects must survive the loss of any node. `tenfour status` and the metrics must agree on the
 //! cluster's health.
 
 use crate::common::{TestCluster, TestDirectory, block_on, http_get, send_signal, tenfour_binary};
@@ -87,7 +87,7 @@ fn run_status(cluster: &TestCluster, status_args: &[&str]) -> String {
 }
 
 #[test]
-fn full_cluster_of_unequal_disks_survives_any_two_node_losses() {
+fn full_cluster_of_unequal_disks_survives_any_node_loss() {
     let temp_dir = TestDirectory::new();
     let launcher_path = temp_dir.path().join("launcher");
     std::fs::write(&launcher_path, LAUNCHER_SCRIPT).expect("failed to write the launcher script");
@@ -129,44 +129,37 @@ fn full_cluster_of_unequal_disks_survives_any_two_node_losses() {
         stored_bytes >> 20,
         started_at.elapsed()
     );
-    // The small disks are full once 280 MiB of objects are stored. The other disks then accept a
-    // little more.
-    assert!(stored_bytes > 290 << 20, "{stored_bytes}");
+    // The small disks are full once 280 MiB of objects are stored. The three large disks then
+    // accept about as much again, in narrower stripes.
+    assert!(stored_bytes > 500 << 20, "{stored_bytes}");
 
     let status: serde_json::Value =
         serde_json::from_str(&run_status(&cluster, &["--json"])).expect("JSON");
     assert!(
-        status["nodes_that_may_be_lost"].as_u64() >= Some(2),
+        status["nodes_that_may_be_lost"].as_u64() >= Some(1),
         "{status:#}"
     );
     assert!(
-        status["worst_stripe_survives"].as_u64() >= Some(2),
+        status["worst_stripe_survives"].as_u64() >= Some(1),
         "{status:#}"
     );
-    let check_output = run_status(&cluster, &["--check", "2"]);
+    let check_output = run_status(&cluster, &["--check", "1"]);
     // The check may pass, because garbage collection may have freed a little space since the last
     // rejected PUT.
     assert!(
         check_output.starts_with("FAILED: disks are full") || check_output.starts_with("OK: "),
         "{check_output}"
     );
-    let capacity_and_used = status["space"]["capacity_bytes"]
-        .as_u64()
-        .zip(status["space"]["used_bytes"].as_u64());
-    let free_bytes = capacity_and_used
-        .map(|(capacity, used)| capacity - used)
-        .expect("the status should report capacity and used bytes");
-    let object_bytes_left = status["space"]["object_bytes_left"]
-        .as_u64()
-        .expect("a number");
+    // Some space is free again, since the shards of rejected PUTs have been collected.
+    let object_bytes_left = status["space"]["object_bytes_left"].as_u64();
     assert!(
-        free_bytes > 100 << 20 && object_bytes_left < free_bytes / 3,
-        "free space that is confined to the three large disks must not count as usable: {status:#}"
+        object_bytes_left.is_some_and(|bytes| bytes < stored_bytes / 4),
+        "{status:#}"
     );
 
     // Simulate node losses with SIGSTOP. Most cases pause nodes with large disks (12 to 14),
     // because those hold the most shards.
-    for paused_node_numbers in [&[13][..], &[2], &[12, 14], &[6, 13]] {
+    for paused_node_numbers in [&[13], &[2], &[12]] {
         let pids = cluster.node_pids(paused_node_numbers);
         assert_eq!(pids.len(), paused_node_numbers.len());
         send_signal(&pids, "-STOP");

@@ -19,6 +19,7 @@ mod metrics;
 mod minio;
 mod one_file;
 mod operators;
+mod partial;
 mod quotas;
 mod released;
 mod remote;

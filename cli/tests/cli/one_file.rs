@@ -224,3 +224,32 @@ fn config_new_warns_about_insufficient_fault_tolerance() {
         );
     }
 }
+
+#[test]
+fn new_config_spreads_metadata_replicas_over_racks() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let dir = temp_dir.path().join("etc").display().to_string();
+    let new_config = |racks| {
+        let arguments = [
+            "config",
+            "new",
+            &dir,
+            "--hosts",
+            "h{1...6}",
+            "--disks",
+            "/mnt/disk",
+        ];
+        run_tenfour(&[&arguments[..], &["--racks", racks]].concat())
+    };
+    let rejected_output = new_config("r{1...7}");
+    assert!(String::from_utf8_lossy(&rejected_output.stderr).contains("too few for 7 racks"));
+    assert!(new_config("a,b,c,d").status.success());
+    let path = format!("{dir}/cluster.toml");
+    let config: toml::Table = std::fs::read_to_string(&path).unwrap().parse().unwrap();
+    let hosts = config["host"].as_array().unwrap().iter();
+    let replica_racks: Vec<_> = hosts
+        .filter(|host| host.get("meta").is_some())
+        .map(|host| host["rack"].as_str().unwrap())
+        .collect();
+    assert_eq!(replica_racks, ["a", "b", "c"]);
+}

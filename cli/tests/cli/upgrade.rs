@@ -4,7 +4,7 @@
 //! administrator raises the level after all processes are upgraded. Releases are named after their
 //! git commits, such as be64bb09.
 //!
-//! Some tests run the real binary of release be64bb09, which `tools/build-release` builds. The
+//! Some tests run the real binary of an earlier release, which `tools/build-release` builds. The
 //! others simulate an older release by pinning this build to that release's feature level. The pin
 //! is the `level` option in the `[cluster]` section. A pinned process advertises that level, and
 //! neither sends nor stores anything that needs a newer level.
@@ -559,11 +559,34 @@ async fn assert_batches_work(cluster: &TestCluster, rdma_address: &str, bucket: 
     assert!(get_results == expected_results, "{:?}", batch.items);
 }
 
-/// Upgrades all processes but one to this build, rolls them back to release be64bb09, and then
+/// The gateway of release be64bb09 has neither batches nor handles, so today's client falls back.
+#[test]
+#[ignore = "needs a second release: run `./check older-release older-gateway`"]
+fn client_falls_back_on_a_gateway_of_be64bb09() {
+    let release_binary = find_installed_tool("released/be64bb09/tenfour").expect("not built");
+    let test_dir = TestDirectory::new();
+    let launcher_path = test_dir.path().join("launcher");
+    let launcher_script = format!(
+        "#!/bin/sh\nshift 2\nexec '{}' \"$@\"\n",
+        release_binary.display()
+    );
+    std::fs::write(&launcher_path, launcher_script).unwrap();
+    std::fs::set_permissions(&launcher_path, std::fs::Permissions::from_mode(0o755)).unwrap();
+    let env_vars = [("TENFOUR_LAUNCHER", launcher_path.to_str().unwrap())];
+    let rdma_address = format!("127.0.0.1:{}", first_free_port(1));
+    let up_args = ["--nodes", "5", "--level", "3", "--rdma", &rdma_address];
+    let cluster = TestCluster::try_start(&test_dir, 1, &up_args, &env_vars).unwrap();
+    block_on(async {
+        assert_fallback_on_old_gateway(&cluster).await;
+        assert_batches_work(&cluster, &rdma_address, "models").await;
+    });
+}
+
+/// Upgrades all processes but one to this build, rolls them back to release d580d240, and then
 /// upgrades every process. Objects and settings written in each phase must stay usable.
 #[test]
-fn cluster_keeps_serving_during_upgrade_from_be64bb09_and_rollback() {
-    let Some(release_binary) = find_installed_tool("released/be64bb09/tenfour") else {
+fn cluster_keeps_serving_during_upgrade_from_d580d240_and_rollback() {
+    let Some(release_binary) = find_installed_tool("released/d580d240/tenfour") else {
         return;
     };
     let test_dir = TestDirectory::new();
@@ -619,7 +642,7 @@ fn cluster_keeps_serving_during_upgrade_from_be64bb09_and_rollback() {
         )
         .await
         .expect("failed to connect to the metadata service");
-        assert_eq!(metadata.level(), Level(3));
+        assert_eq!(metadata.level(), Level(4));
         let load = BackgroundLoad::start(vec![
             cluster.client(0, "upgraded"),
             cluster.client(1, "upgraded"),
@@ -639,7 +662,7 @@ fn cluster_keeps_serving_during_upgrade_from_be64bb09_and_rollback() {
             ))
             .expect("failed to read the path of the running binary");
             assert_eq!(
-                running_binary.ends_with("be64bb09/tenfour"),
+                running_binary.ends_with("d580d240/tenfour"),
                 !use_new_binary,
                 "{process_name}"
             );
@@ -681,7 +704,6 @@ fn cluster_keeps_serving_during_upgrade_from_be64bb09_and_rollback() {
             }
         };
 
-        assert_fallback_on_old_gateway(&cluster).await;
         create_tagged_bucket("before").await;
         assert_batches_work(&cluster, &rdma_address, "before").await;
         for process_name in all_processes_but_last {
@@ -692,7 +714,7 @@ fn cluster_keeps_serving_during_upgrade_from_be64bb09_and_rollback() {
         assert_batches_work(&cluster, &rdma_address, "mixed").await;
         let (raise_succeeded, error_text) = run_admin_level(&cluster, &["--raise"]);
         assert!(
-            !raise_succeeded && error_text.contains("feature level above 3"),
+            !raise_succeeded && error_text.contains("feature level above 4"),
             "{error_text}"
         );
 
@@ -720,26 +742,13 @@ fn cluster_keeps_serving_during_upgrade_from_be64bb09_and_rollback() {
     });
 }
 
-/// Under release be64bb09, a three-node cluster tolerates no node failure, because each node holds
+/// At feature level 3, a three-node cluster tolerates no node failure, because each node holds
 /// too many shards of a stripe. After the upgrade, the objects are rewritten into stripes with
 /// fewer shards. They must keep their content and headers, and `tenfour status` must then report
 /// that the cluster tolerates one failure.
-///
-/// If the released binary is not installed, the test uses this build instead, pinned to that
-/// release's feature level.
 #[test]
 fn upgraded_three_node_cluster_restripes_and_then_tolerates_one_node_failure() {
     let test_dir = TestDirectory::new();
-    let launcher_path = test_dir.path().join("launcher");
-    let release_binary =
-        find_installed_tool("released/be64bb09/tenfour").unwrap_or(tenfour_binary().into());
-    let launcher_script = format!(
-        "#!/bin/sh\nshift 2\nexec '{}' \"$@\"\n",
-        release_binary.display()
-    );
-    std::fs::write(&launcher_path, launcher_script).expect("failed to write the launcher script");
-    std::fs::set_permissions(&launcher_path, std::fs::Permissions::from_mode(0o755))
-        .expect("failed to make the launcher script executable");
     let up_args = [
         "--nodes",
         "3",
@@ -748,19 +757,7 @@ fn upgraded_three_node_cluster_restripes_and_then_tolerates_one_node_failure() {
         "--metadata-backup-every",
         "3s",
     ];
-    let env_vars = [(
-        "TENFOUR_LAUNCHER",
-        launcher_path
-            .to_str()
-            .expect("the launcher's path should be UTF-8"),
-    )];
-    let cluster = TestCluster::try_start(
-        &test_dir,
-        1,
-        &[&up_args[..], &["--level", "3"]].concat(),
-        &env_vars,
-    )
-    .expect("failed to start a cluster at level 3");
+    let cluster = TestCluster::start(&test_dir, 1, &[&up_args[..], &["--level", "3"]].concat());
     let keys_and_version_ids = block_on(store_objects_of_every_kind(&cluster.client(0, "wide")));
     let read_all_versions = |cluster: &TestCluster| {
         let client = cluster.client(0, "wide");
@@ -794,7 +791,11 @@ fn upgraded_three_node_cluster_restripes_and_then_tolerates_one_node_failure() {
     assert_eq!(fetch_status(&cluster)["nodes_that_may_be_lost"], 0);
     cluster.stop();
 
-    let cluster = TestCluster::start(&test_dir, 1, &[&up_args[..], &["--level", "4"]].concat());
+    let cluster = TestCluster::start(
+        &test_dir,
+        1,
+        &[&up_args[..], &["--level", &Level::NEWEST.to_string()]].concat(),
+    );
     block_on(async {
         let cluster_section = read_local_cluster_section(&cluster.data_dir)
             .expect("failed to read the cluster's configuration");

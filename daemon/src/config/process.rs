@@ -187,6 +187,9 @@ pub struct MetaFile {
     /// The data directory.
     #[serde(rename = "folder")]
     pub dir: PathBuf,
+    /// The rack of this replica's host. `tenfour status` needs it to tell whether a rack may be lost.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rack: Option<String>,
     /// Number of Raft groups that hold object metadata. Group 0, which holds the cluster
     /// configuration, is not counted.
     #[serde(default = "defaults::index_groups")]

@@ -17,10 +17,12 @@ use tenfour_metadata_client::FlushWait;
 use tenfour_metadata_client::api::BackupCatalog;
 use tenfour_metadata_client::api::cluster::ClusterStatus;
 use tenfour_metadata_client::api::index::EventBacklog;
+use tenfour_metadata_client::api::links::DiskSpace;
 use tenfour_placement::{ClusterMap, NodeState};
 use tenfour_report::imports::ImportStatus;
 use tenfour_report::lifecycle::LifecycleProgress;
 use tenfour_report::model::ClusterHealth;
+use tenfour_report::racks::RackTolerance;
 use tenfour_report::replication::{BucketReplicationStatus, ReplicationByBucket};
 use tenfour_report::space::{SpaceUsage, free_object_capacity};
 use tenfour_report::usage::BucketUsageReport;
@@ -102,6 +104,7 @@ impl MetricsPage {
         }
         self.add_imports(&health.imports);
         self.add_fault_tolerance(health);
+        self.add_partial_failures(health);
     }
 
     /// Adds the age of the newest metadata backup.
@@ -290,6 +293,40 @@ impl MetricsPage {
         let help = "Time for which a group's full memtables on a metadata replica have waited without any being flushed; \
              a value of minutes means that flushing has stopped, and memory and disk will fill up";
         self.add_gauges("metadata_flush_wait_seconds", help, samples);
+    }
+
+    fn add_partial_failures(&mut self, health: &ClusterHealth) {
+        let links = &health.status.links;
+        let broken_links = tenfour_report::links::broken_links(links);
+        let help = "Number of network links over which one running process cannot reach another";
+        self.add_gauge("broken_links", help, broken_links.len() as f64);
+        let help = "Number of gateways and nodes whose clock is off by more than a minute";
+        self.add_gauge("wrong_clocks", help, links.clock_offsets_ms.len() as f64);
+        let replica_samples = |bytes_of: fn(DiskSpace) -> u64| {
+            links.replicas.iter().map(move |(id, report)| {
+                (
+                    vec![("replica", id.to_string())],
+                    bytes_of(report.disk) as f64,
+                )
+            })
+        };
+        let help = "Free space on a metadata replica's file system";
+        self.add_gauges(
+            "metadata_disk_free_bytes",
+            help,
+            replica_samples(|disk| disk.free_bytes),
+        );
+        let help = "Size of a metadata replica's file system";
+        let capacities = replica_samples(|disk| disk.capacity_bytes);
+        self.add_gauges("metadata_disk_capacity_bytes", help, capacities);
+        if let Some(racks) = RackTolerance::of(health) {
+            let help = "1 if objects and metadata stay available when any one rack is lost";
+            self.add_gauge(
+                "rack_may_be_lost",
+                help,
+                f64::from(u8::from(racks.survives_rack_loss())),
+            );
+        }
     }
 
     fn add_fault_tolerance(&mut self, health: &ClusterHealth) {

@@ -279,6 +279,9 @@ async fn serve_until_shutdown(
         gateway.schedule_backups(backup_interval, gateway_file.metadata_backups_kept.0);
     let repack_task = gateway.start_repacking(backup_interval);
     let restripe_task = gateway.start_restriping(backup_interval);
+    let mut link_report_task = tokio::task::JoinSet::new();
+    let reporting_gateway = gateway.clone();
+    link_report_task.spawn(async move { reporting_gateway.report_links().await });
     let lifecycle_task = gateway.start_lifecycle();
     let import_task = gateway.start_imports();
     let event_delivery_task = gateway.start_event_delivery();
@@ -327,6 +330,7 @@ async fn serve_until_shutdown(
         import_task,
         repack_task,
         restripe_task,
+        link_report_task,
         event_delivery_task,
         replication_task,
     ));

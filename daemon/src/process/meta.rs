@@ -184,6 +184,7 @@ pub(super) fn build_server_config(
         node_out_after: duration_unless_zero(meta_file.node_out_after_ms),
         gateway_out_after: duration_unless_zero(meta_file.gateway_out_after_ms),
         log_archive_bytes: meta_file.log_archive.0,
+        rack: meta_file.rack.clone(),
         ..MetadataServerConfig::new(
             meta_file.id,
             cluster_id,

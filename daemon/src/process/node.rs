@@ -175,13 +175,14 @@ async fn serve_until_stopped(
     };
     let backup_retention_task = node.start_backup_retention(metadata.clone());
     let topology_task = node.start_topology_file_updater(metadata.clone());
+    let link_probe_task = node.start_link_probes(metadata.clone());
     announce_ready();
     let stop_result = tokio::select! {
         shutdown_result = shutdown => shutdown_result.map(|()| StopReason::Shutdown),
         result = heartbeat_loop(metadata, node_file, &mut running_node, &tasks, readiness) => result,
     };
     readiness.set(Err(NotReadyReason::Stopping));
-    drop((tasks, backup_retention_task, topology_task));
+    drop((tasks, backup_retention_task, topology_task, link_probe_task));
     running_node.node.shutdown().await;
     stop_result
 }

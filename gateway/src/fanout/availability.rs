@@ -2,23 +2,68 @@
 //! may drop as a result. The tolerance is the number of node and disk losses that the stripe
 //! survives.
 //!
-//! A stripe is spread over as many nodes as possible. If nodes are down, slow or failing, the
-//! stripe is written to fewer nodes. Full disks may also reduce the tolerance, but not below
-//! [`Tolerance::required_when_full`]. A write that would fall below that minimum is rejected,
-//! because a few node or disk losses could destroy the data.
+//! A stripe is spread over as many nodes as possible. From three nodes on, one limit applies to
+//! unreachable, slow and full disks alike: the [spread rule](ClusterMap::has_spread_rule). If too
+//! few nodes are usable for the cluster's shape, the stripe gets a narrower one ([`write_shape`]).
 //!
-//! Stripes that hold metadata backups have no minimum, because a backup with low tolerance is
-//! better than none.
+//! In a smaller cluster, only full disks have a limit, [`Tolerance::required_when_full`].
+//!
+//! While a disk is full, stripes that hold metadata backups have no limit, because the space of
+//! deleted objects is freed only after the next backup.
 
 use super::FanoutError;
 use crate::nodes::{HealthView, NodeRegistry, RejectReason};
+use crate::shared::GatewayState;
 use std::collections::BTreeMap;
 use tenfour_placement::{ClusterMap, Tolerance};
-use tenfour_types::limits::TOTAL_SHARDS;
+use tenfour_types::bugs::{Bug, is_planted};
+use tenfour_types::limits::{PARITY_SHARDS, TOTAL_SHARDS};
 use tenfour_types::{DiskId, MetaGroupId, NodeId, Shape, ShardIndex, StripeId};
 
 /// Maximum number of full disks listed in an error message.
 const FULL_DISKS_LISTED_MAX: usize = 8;
+
+/// Returns the widest shape that keeps the spread rule on the nodes that are usable now. If no shape
+/// does, returns the cluster's shape; its write fails unless nodes come back.
+pub(crate) fn write_shape(gateway_state: &GatewayState) -> Shape {
+    let map = gateway_state.metadata.map();
+    let nodes = &gateway_state.nodes;
+    let usable_shape = |health_view, avoids_degraded_disks| {
+        UnavailableDisks::new(&map, nodes, health_view, avoids_degraded_disks).widest_usable_shape()
+    };
+    usable_shape(nodes.view_for_shapes(), true)
+        .or_else(|| usable_shape(nodes.view_for_writing(), false))
+        .unwrap_or_else(|| map.shape())
+}
+
+/// How many shards of one stripe a node and a disk may hold.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct ShardLimits {
+    per_node: usize,
+    per_disk: usize,
+}
+
+impl ShardLimits {
+    pub(super) const UNLIMITED: Self = Self {
+        per_node: TOTAL_SHARDS,
+        per_disk: TOTAL_SHARDS,
+    };
+    pub(super) const SPREAD_RULE: Self = Self {
+        per_node: PARITY_SHARDS,
+        per_disk: PARITY_SHARDS,
+    };
+
+    /// Whether `disk` may take another shard of a stripe whose other shards are on `used_disks`.
+    pub(super) fn allows(self, map: &ClusterMap, used_disks: &[DiskId], disk: DiskId) -> bool {
+        if used_disks.len() < self.per_disk {
+            return true;
+        }
+        let node = map.node_of(disk);
+        let on_same_node = || used_disks.iter().filter(|used| map.node_of(**used) == node);
+        on_same_node().count() < self.per_node
+            && used_disks.iter().filter(|used| **used == disk).count() < self.per_disk
+    }
+}
 
 /// The disks that a write should currently avoid.
 pub(super) struct UnavailableDisks<'a> {
@@ -30,6 +75,7 @@ pub(super) struct UnavailableDisks<'a> {
     avoids_degraded_disks: bool,
     /// Upper bound of [`Self::min_tolerance`].
     min_tolerance_cap: Tolerance,
+    has_spread_rule: bool,
 }
 
 impl<'a> UnavailableDisks<'a> {
@@ -55,18 +101,42 @@ impl<'a> UnavailableDisks<'a> {
         health_view: HealthView,
         avoids_degraded_disks: bool,
     ) -> Self {
-        let min_tolerance_cap = if stripe_id.meta_group == MetaGroupId::BACKUP_STRIPES {
-            Tolerance::default()
-        } else {
-            Tolerance::MAX
-        };
+        let mut disks = Self::new(map, nodes, health_view, avoids_degraded_disks);
+        if stripe_id.meta_group == MetaGroupId::BACKUP_STRIPES && disks.is_any_disk_full() {
+            disks.has_spread_rule = false;
+            disks.min_tolerance_cap = Tolerance::default();
+        }
+        disks
+    }
+
+    fn new(
+        map: &'a ClusterMap,
+        nodes: &NodeRegistry,
+        health_view: HealthView,
+        avoids_degraded_disks: bool,
+    ) -> Self {
         Self {
             map,
             reject_reasons: nodes.rejecting_disks(),
             health_view,
             avoids_degraded_disks,
-            min_tolerance_cap,
+            min_tolerance_cap: Tolerance::MAX,
+            has_spread_rule: map.has_spread_rule() && !is_planted(Bug::UnboundedSubstitution),
         }
+    }
+
+    pub(super) fn has_spread_rule(&self) -> bool {
+        self.has_spread_rule
+    }
+
+    /// Returns the widest shape that the available disks can take, or `None` if even the narrowest
+    /// would break the spread rule.
+    pub(super) fn widest_usable_shape(&self) -> Option<Shape> {
+        if !self.has_spread_rule {
+            return Some(self.map.shape());
+        }
+        let usable_nodes = self.count_disks_per_node(|disk| !self.contains(disk));
+        self.map.shape_for_usable_nodes(usable_nodes.len())
     }
 
     /// Caps the required tolerance at `cap`. Without the cap, a node that recovers in the
@@ -106,13 +176,16 @@ impl<'a> UnavailableDisks<'a> {
         self.reject_reasons.get(&disk) == Some(&RejectReason::OutOfService)
     }
 
-    /// Returns the number of node and disk losses that the stripe must survive when some disks are
-    /// full.
+    /// Returns the number of node and disk losses that the stripe must survive. Without the spread
+    /// rule, this applies only while some disks are full.
     ///
     /// A slow disk on a responsive node counts as available, so it does not lower this requirement.
     /// Otherwise a brief slowdown could weaken a stripe for a long time. Repair could not restore
     /// the stripe's tolerance while the disks that are assigned to its shards are full.
     pub(super) fn min_tolerance(&self) -> Tolerance {
+        if self.has_spread_rule {
+            return Tolerance::ONE_NODE;
+        }
         let mut disk_counts_by_node = self.count_disks_per_node(|disk| self.is_responsive(disk));
         if disk_counts_by_node.len() < Tolerance::NODES_FOR_ANY_MIN_TOLERANCE {
             let is_on_responsive_node = |disk| {
@@ -130,13 +203,16 @@ impl<'a> UnavailableDisks<'a> {
         .min_with(self.min_tolerance_cap)
     }
 
-    /// Returns how many of the stripe's shards may be placed on one disk.
-    pub(super) fn max_shards_per_disk(&self) -> usize {
-        if self.is_any_disk_full() {
-            self.min_tolerance().max_shards_per_disk()
-        } else {
-            TOTAL_SHARDS
+    /// Returns how many of the stripe's shards one node and one disk may hold.
+    pub(super) fn shard_limits(&self) -> ShardLimits {
+        if self.has_spread_rule {
+            return ShardLimits::SPREAD_RULE;
         }
+        let mut limits = ShardLimits::UNLIMITED;
+        if self.is_any_disk_full() {
+            limits.per_disk = self.min_tolerance().max_shards_per_disk();
+        }
+        limits
     }
 
     /// Counts, per node, the disks that are in service and match `predicate`. To save time in large
@@ -160,6 +236,16 @@ impl<'a> UnavailableDisks<'a> {
 
     /// Whether enough nodes and disks have free space for another stripe.
     pub(super) fn has_enough_space(&self) -> bool {
+        if self.has_spread_rule {
+            // If too few nodes respond, full disks are not the reason that the write fails.
+            let responsive_nodes = || self.count_disks_per_node(|disk| self.is_responsive(disk));
+            return !self.is_any_disk_full()
+                || self.widest_usable_shape().is_some()
+                || self
+                    .map
+                    .shape_for_usable_nodes(responsive_nodes().len())
+                    .is_none();
+        }
         let non_full_disk_counts = || {
             self.count_disks_per_node(|disk| !self.contains(disk))
                 .into_values()
@@ -172,13 +258,14 @@ impl<'a> UnavailableDisks<'a> {
     }
 
     /// Returns whether a stripe on these disks meets the minimum tolerance. A shard that has no
-    /// disk yet (`None`) is assumed to get a node of its own.
+    /// disk yet (`None`) is assumed to get a node of its own. [`ShardLimits`] enforces the spread
+    /// rule, so this checks only the limit for full disks.
     pub(super) fn meets_min_tolerance(
         &self,
         shard_disks: &[Option<DiskId>; TOTAL_SHARDS],
         shape: Shape,
     ) -> bool {
-        if !self.is_any_disk_full() {
+        if self.has_spread_rule || !self.is_any_disk_full() {
             return true;
         }
         let node_and_disk_of = |index: ShardIndex| {
@@ -273,6 +360,7 @@ mod tests {
             health_view: HealthView::all_connected(connected_node_count),
             avoids_degraded_disks: connected_node_count < 7,
             min_tolerance_cap: Tolerance::MAX,
+            has_spread_rule: false,
         };
         // Place the shards on nodes 0 to 5, using two non-full disks per node.
         let shard_disks: Vec<_> = (0..14)

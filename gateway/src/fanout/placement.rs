@@ -7,7 +7,7 @@
 //! A staging slot is a receive buffer on a storage node, and a `Credit` reserves one.
 
 use super::FanoutError;
-use super::availability::UnavailableDisks;
+use super::availability::{ShardLimits, UnavailableDisks, write_shape};
 use crate::nodes::{Credit, DiskFillLevels};
 use crate::shared::GatewayState;
 use std::pin::pin;
@@ -36,9 +36,9 @@ const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 pub(super) struct PlacementReservation {
     pub(super) map: Arc<ClusterMap>,
     pub(super) placement: Placement,
-    /// The failure tolerance (nodes and disks) that was required of the placement. It is enforced
-    /// only while some disk is full.
+    /// The failure tolerance (nodes and disks) that was required of the placement.
     pub(super) min_tolerance: Tolerance,
+    pub(super) has_spread_rule: bool,
     /// One credit per shard, in shard order. A shard gets `None` only if its node receives more
     /// shards of this stripe than the node has staging slots.
     pub(super) credits: Vec<Option<Credit>>,
@@ -54,18 +54,15 @@ pub(super) async fn reserve_placement(
     deadline: Instant,
 ) -> Result<PlacementReservation, FanoutError> {
     loop {
-        let map = gateway_state.metadata.map();
-        let (placement, min_tolerance) =
-            Placement::choose(gateway_state, stripe_id, shape, &map).await?;
-        if let Some(credits) = placement
-            .acquire_credits(gateway_state, &map, deadline)
+        let reservation = Placement::choose(gateway_state, stripe_id, shape).await?;
+        if let Some(credits) = reservation
+            .placement
+            .acquire_credits(gateway_state, &reservation.map, deadline)
             .await
         {
             return Ok(PlacementReservation {
-                map,
-                placement,
-                min_tolerance,
                 credits,
+                ..reservation
             });
         }
         if Instant::now() >= deadline {
@@ -98,21 +95,22 @@ impl Placement {
             .map(|index| (index, self.initial_disks[index.get()]))
     }
 
-    /// Chooses a placement, and returns it with the minimum failure tolerance that it had to meet.
+    /// Chooses a placement, and returns it as a reservation without credits.
     ///
     /// Prefers a placement group whose disks are all responsive. Any unavailable disk is replaced
     /// by a substitute before the first write. If too few disks are healthy, the search also
     /// accepts disks that are slow or have rejected writes. If it still finds no placement, it
-    /// retries for up to `PLACEMENT_TIMEOUT`.
+    /// retries with the newest map for up to `PLACEMENT_TIMEOUT`.
     async fn choose(
         gateway_state: &GatewayState,
         stripe_id: StripeId,
         shape: Shape,
-        map: &ClusterMap,
-    ) -> Result<(Self, Tolerance), FanoutError> {
+    ) -> Result<PlacementReservation, FanoutError> {
         let seed = rand::random();
         let deadline = Instant::now() + PLACEMENT_TIMEOUT.scaled();
         loop {
+            let newest_map = gateway_state.metadata.map();
+            let map = &*newest_map;
             for avoids_degraded_disks in [true, false] {
                 let unavailable_disks = UnavailableDisks::with_current_health(
                     stripe_id,
@@ -120,16 +118,20 @@ impl Placement {
                     &gateway_state.nodes,
                     avoids_degraded_disks,
                 );
-                let (fill_levels, max_shards_per_disk) = (
-                    gateway_state.nodes.disk_fill_levels(),
-                    unavailable_disks.max_shards_per_disk(),
-                );
+                // Prefer a narrower stripe to one that waits for a stalled node.
+                if !avoids_degraded_disks
+                    && unavailable_disks.has_spread_rule()
+                    && write_shape(gateway_state) < shape
+                {
+                    return Err(FanoutError::too_wide(shape));
+                }
+                let fill_levels = gateway_state.nodes.disk_fill_levels();
                 let placement = Self::best_of_sampled_groups(
                     map,
                     shape,
                     |disk| unavailable_disks.contains(disk),
                     &fill_levels,
-                    max_shards_per_disk,
+                    unavailable_disks.shard_limits(),
                     seed,
                 );
                 if let Some(placement) = placement.filter(|placement| {
@@ -140,7 +142,13 @@ impl Placement {
                         && unavailable_disks
                             .meets_min_tolerance(&placement.initial_disks.map(Some), shape)
                 }) {
-                    return Ok((placement, unavailable_disks.min_tolerance()));
+                    return Ok(PlacementReservation {
+                        map: Arc::clone(&newest_map),
+                        placement,
+                        min_tolerance: unavailable_disks.min_tolerance(),
+                        has_spread_rule: unavailable_disks.has_spread_rule(),
+                        credits: Vec::new(),
+                    });
                 }
             }
             let unavailable_disks =
@@ -158,13 +166,13 @@ impl Placement {
     }
 
     /// Samples a few placement groups, and picks the one with the fewest unavailable disks. Ties go
-    /// to the group with emptier disks. No disk gets more than `max_shards_per_disk` shards.
+    /// to the group with emptier disks. No node or disk gets more shards than `limits` allows.
     fn best_of_sampled_groups(
         map: &ClusterMap,
         shape: Shape,
         is_unavailable: impl Fn(DiskId) -> bool,
         fill_levels: &DiskFillLevels,
-        max_shards_per_disk: usize,
+        limits: ShardLimits,
         seed: u64,
     ) -> Option<Self> {
         let mut best_group: Option<(PlacementGroupId, Vec<ShardIndex>, u64)> = None;
@@ -218,9 +226,7 @@ impl Placement {
             shape.stores_shard(*index) && !is_unavailable(home_disks[index.get()])
         }));
         let mut used_disks: Vec<DiskId> = Vec::with_capacity(TOTAL_SHARDS);
-        let has_max_shards = |used_disks: &[DiskId], disk| {
-            used_disks.iter().filter(|other| **other == disk).count() >= max_shards_per_disk
-        };
+        let has_max_shards = |used_disks: &[DiskId], disk| !limits.allows(map, used_disks, disk);
         for index in shape.shards() {
             let disk = home_disks[index.get()];
             match shards_to_substitute.contains(&index) {
@@ -321,6 +327,10 @@ fn no_placement_reason(map: &ClusterMap) -> &'static str {
         return "no placement groups exist yet: once all nodes have registered, run `tenfour admin \
              lay-groups`";
     }
+    if map.has_spread_rule() {
+        return "too few nodes are reachable and writable: a new object would not survive the loss of \
+             one node; `tenfour status` shows the nodes and links that are down";
+    }
     "no disks are registered, or too few are responding"
 }
 
@@ -348,7 +358,7 @@ mod tests {
                 Shape::FULL,
                 is_full,
                 &fill_levels,
-                TOTAL_SHARDS,
+                ShardLimits::UNLIMITED,
                 scramble_seed(stripe_count),
             )
             .unwrap();

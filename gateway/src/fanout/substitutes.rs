@@ -4,7 +4,7 @@
 //! A shard's home disk is the one that its placement group assigns. A stripe's tolerance is the
 //! number of node and disk losses that it survives.
 
-use super::availability::UnavailableDisks;
+use super::availability::{UnavailableDisks, write_shape};
 use super::{Fanout, FanoutError};
 use crate::nodes::RejectReason;
 use tenfour_types::limits::TOTAL_SHARDS;
@@ -43,11 +43,11 @@ impl Fanout<'_> {
     /// preference, that is:
     ///
     /// 1. a responsive disk that has not been tried for this shard;
-    /// 2. any responsive disk;
+    /// 2. any responsive disk that is not still writing this shard;
     /// 3. a slow disk.
     ///
-    /// Returns `None` if there is no such disk, or if full disks would leave the stripe below its
-    /// minimum tolerance.
+    /// Returns `None` if there is no such disk, or if it would leave the stripe below its minimum
+    /// tolerance.
     pub(super) fn choose_substitute(&self, shard_index: ShardIndex) -> Option<DiskId> {
         let nodes = &self.gateway_state.nodes;
         let degraded_or_unavailable_disks = UnavailableDisks::with_health_view(
@@ -62,6 +62,11 @@ impl Fanout<'_> {
             .attempts
             .iter()
             .filter(|attempt| attempt.shard_index == shard_index);
+        let awaited_disks: Vec<DiskId> = shard_attempts
+            .clone()
+            .filter(|attempt| !attempt.is_finished)
+            .map(|attempt| attempt.disk)
+            .collect();
         let tried_disks: Vec<DiskId> = shard_attempts.map(|attempt| attempt.disk).collect();
         let (disks_to_avoid, fill_levels, seed) = (
             self.disks_to_spread_away_from(shard_index, &unavailable_disks),
@@ -70,18 +75,13 @@ impl Fanout<'_> {
         );
         let mut shard_disks = self.expected_disks();
         shard_disks[shard_index.get()] = None;
-        let max_shards_per_disk = unavailable_disks.max_shards_per_disk();
-        let has_max_shards = move |disk| {
-            shard_disks
-                .iter()
-                .filter(|other| **other == Some(disk))
-                .count()
-                >= max_shards_per_disk
-        };
+        let other_shard_disks: Vec<DiskId> = shard_disks.into_iter().flatten().collect();
+        let limits = unavailable_disks.shard_limits();
+        let has_max_shards = |disk| !limits.allows(&self.map, &other_shard_disks, disk);
         let fallback_tiers = [
             (&degraded_or_unavailable_disks, &tried_disks[..]),
-            (&degraded_or_unavailable_disks, &[]),
-            (&unavailable_disks, &[]),
+            (&degraded_or_unavailable_disks, &awaited_disks),
+            (&unavailable_disks, &awaited_disks),
         ];
         fallback_tiers
             .into_iter()
@@ -196,12 +196,24 @@ impl Fanout<'_> {
         ))
     }
 
+    /// Fails if the stripe is too wide for the nodes that are usable now.
+    pub(super) fn check_shape(&self) -> Result<(), FanoutError> {
+        let shape = self.stripe.shape();
+        if self.has_spread_rule && write_shape(self.gateway_state) < shape {
+            return Err(FanoutError::too_wide(shape));
+        }
+        Ok(())
+    }
+
     pub(super) fn no_disks_error(&self) -> FanoutError {
         let unavailable_disks = self.unavailable_disks(false);
-        if unavailable_disks.has_enough_space() {
-            self.timeout_error()
-        } else {
+        if !unavailable_disks.has_enough_space() {
             unavailable_disks.disks_full_error()
+        } else if self.has_spread_rule {
+            // Even in the same shape, a new stripe may use a node that has reconnected.
+            FanoutError::NeedsRewrite(self.timeout_error().to_string())
+        } else {
+            self.timeout_error()
         }
     }
 

@@ -18,7 +18,7 @@ mod series;
 
 pub use scheduler::BackupScheduler;
 
-use crate::fanout::write_stripe_shards;
+use crate::fanout::{write_shape, write_stripe_shards};
 use crate::gateway::Gateway;
 use crate::stripe::{StripeBuilder, buffer_sizes};
 use series::{SeriesStatus, load_lost_disks};
@@ -239,7 +239,7 @@ impl Gateway {
                 self.state.cluster_id,
             )),
             backup_number,
-            shape: self.metadata().map().shape(),
+            shape: write_shape(&self.state),
             next_chunk_number: 1,
             max_bytes_per_second,
         };

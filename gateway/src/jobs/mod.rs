@@ -6,6 +6,7 @@
 //! - `import` copies buckets from other S3 stores.
 //! - `lifecycle` expires objects and uploads.
 //! - `repack` combines small objects into full stripes.
+//! - `link_reports` reports broken network links.
 //! - `replication` replicates buckets to other S3 stores.
 //! - `restripe` rewrites objects in the cluster's current erasure-coding layout.
 //!
@@ -17,6 +18,7 @@ pub(crate) mod delivery;
 pub mod encrypt;
 pub mod import;
 pub(crate) mod lifecycle;
+mod link_reports;
 pub(crate) mod repack;
 mod replication;
 pub(crate) mod restripe;

@@ -1,7 +1,9 @@
-//! Restriping rewrites objects whose stripes are wider than the cluster's current shape. A shape is
-//! an erasure-coding layout, and a wider shape has more data shards. Stripes that are too wide do
-//! not survive the configured number of node failures. They occur after an upgrade, after the
-//! cluster has shrunk, or after the configured failure tolerance was raised.
+//! Restriping rewrites objects whose stripes do not have the cluster's current shape.
+//!
+//! - Stripes that are too wide do not survive the configured number of node failures. They occur
+//!   after an upgrade, after the cluster has shrunk, or after the failure tolerance was raised.
+//! - Stripes that are too narrow waste space. They were written while few nodes were usable, or
+//!   before the cluster grew. Small objects are not widened, since they are narrow by design.
 //!
 //! A pass is one scan of a metadata group's object versions, done by the gateway assigned to that
 //! group. The gateway copies each affected object, or each of its parts, into new stripes. One
@@ -13,17 +15,20 @@
 
 use super::assignment::unexpected_response_error;
 use super::repack::BackgroundJobAuthorizer;
+use crate::fanout::write_shape;
 use crate::gateway::Gateway;
 use crate::memory::UserFlow;
 use crate::pack::SMALL_BYTES_MAX;
 use crate::put::DurableData;
 use futures::StreamExt as _;
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tenfour_encryption::DataKey;
 use tenfour_metadata_client::MetadataError;
 use tenfour_metadata_client::api::index::{
-    ListVersionsRequest, RestripedCopy, ShapeCounts, VersionEntry, VersionListEntry,
+    ListVersionsRequest, RestripedCopy, STRIPES_MAX, Segment, ShapeCounts, VersionEntry,
+    VersionListEntry,
 };
 use tenfour_metadata_client::api::{Envelope, IndexCommand, IndexQuery, IndexResponse};
 use tenfour_ops::OpError;
@@ -75,7 +80,7 @@ pub struct RestripePassResult {
     pub restriped_versions: u64,
     /// Versions that could not be copied.
     pub failed_versions: u64,
-    /// Versions whose stripes are too wide, but that were skipped because they use SSE-C.
+    /// Versions that need restriping, but that were skipped because they use SSE-C.
     pub skipped_sse_c_versions: u64,
     /// False if the pass stopped early, because the cluster changed or is short of space.
     pub is_complete: bool,
@@ -104,8 +109,7 @@ impl CandidateVersion<'_> {
     }
 }
 
-/// One part of a multipart object, or a whole single-part object. A unit was written by one
-/// request, so all its stripes have the same shape.
+/// One part of a multipart object, or a whole single-part object.
 struct RestripeUnit {
     part_number: Option<u32>,
     offset: u64,
@@ -125,11 +129,20 @@ impl Gateway {
                 sleep(POLL_INTERVAL.scaled()).await;
                 let shape = gateway.metadata().map().shape();
                 next_pass_times.retain(|(_, pass_shape), _| *pass_shape == shape);
-                if shape == Shape::FULL {
-                    continue;
-                }
+                // Gateways are writing narrow stripes. Widen them as soon as the nodes are back.
+                let is_narrowed = write_shape(&gateway.state) < shape;
                 for group_id in gateway.metadata().index_groups() {
-                    let next_pass_at = next_pass_times.entry((group_id, shape)).or_default();
+                    // Large clusters seldom have narrow stripes, and finding them takes a scan. So
+                    // a gateway does not look for them whenever it starts.
+                    let first_pass_at = (shape == Shape::FULL)
+                        .then(|| Instant::now() + gateway.state.lifecycle_day_length);
+                    let next_pass_at = next_pass_times
+                        .entry((group_id, shape))
+                        .or_insert(first_pass_at);
+                    if is_narrowed {
+                        *next_pass_at = next_pass_at.map(|_| Instant::now());
+                        continue;
+                    }
                     let result = gateway
                         .restripe_if_due(group_id, shape, next_pass_at, !backup_interval.is_zero())
                         .await;
@@ -142,9 +155,8 @@ impl Gateway {
         }))
     }
 
-    /// Restripes the metadata group if a pass is due and the group has stripes wider than `shape`.
-    /// `next_pass_at` is `None` on the first call for a shape. In that case, the group first
-    /// finishes counting its stripes by shape.
+    /// Restripes the metadata group if a pass is due and the group has stripes of the wrong shape.
+    /// If `next_pass_at` is `None`, the group first finishes counting its stripes by shape.
     async fn restripe_if_due(
         &self,
         group_id: MetaGroupId,
@@ -152,17 +164,24 @@ impl Gateway {
         next_pass_at: &mut Option<Instant>,
         has_automatic_backups: bool,
     ) -> Result<(), MetadataError> {
-        let shape_counts = match self.query_shape_counts(group_id).await? {
-            Some(counts) if next_pass_at.is_some() => counts,
-            _ => self.finish_counting_shapes(group_id).await?,
+        let has_wider_stripes = shape < Shape::FULL && {
+            let shape_counts = match self.query_shape_counts(group_id).await? {
+                Some(counts) if next_pass_at.is_some() => counts,
+                _ => self.finish_counting_shapes(group_id).await?,
+            };
+            shape_counts.count_wider_than(shape) > 0
         };
         let is_due = *next_pass_at.get_or_insert_with(Instant::now) <= Instant::now();
         if !is_due
-            || shape_counts.count_wider_than(shape) == 0
             || !self
                 .may_move_objects(group_id, has_automatic_backups)
                 .await?
+            || !self.may_restripe_to(shape).await?
         {
+            return Ok(());
+        }
+        if !has_wider_stripes && !self.has_narrow_stripes(group_id, shape).await? {
+            *next_pass_at = Some(Instant::now() + self.state.lifecycle_day_length);
             return Ok(());
         }
         let pass_result = self.restripe_group(group_id).await?;
@@ -183,6 +202,36 @@ impl Gateway {
             *next_pass_at = Some(Instant::now() + self.state.lifecycle_day_length / day_divisor);
         }
         Ok(())
+    }
+
+    /// Whether the group has a stripe that is narrower than `shape`, and holds more than a small
+    /// object. Scans the stripe table, which is much cheaper than a pass.
+    async fn has_narrow_stripes(
+        &self,
+        group_id: MetaGroupId,
+        shape: Shape,
+    ) -> Result<bool, MetadataError> {
+        let mut after = None;
+        loop {
+            let started_at = Instant::now();
+            let query = IndexQuery::Stripes {
+                after,
+                limit: STRIPES_MAX as u32,
+            };
+            let IndexResponse::Stripes(rows) =
+                self.metadata().query(group_id, query).await?.response
+            else {
+                return Err(unexpected_response_error());
+            };
+            let has_narrow_stripe = rows
+                .iter()
+                .any(|row| row.shape() < shape && row.live_bytes as usize > SMALL_BYTES_MAX);
+            after = rows.last().map(|row| row.id);
+            if has_narrow_stripe || after.is_none() {
+                return Ok(has_narrow_stripe);
+            }
+            sleep(started_at.elapsed()).await;
+        }
     }
 
     async fn query_shape_counts(
@@ -231,7 +280,7 @@ impl Gateway {
         }
     }
 
-    /// Copies a metadata group's objects into new stripes if their stripes are wider than the
+    /// Copies a metadata group's objects into new stripes if their stripes do not have the
     /// cluster's shape.
     pub async fn restripe_group(
         &self,
@@ -294,6 +343,7 @@ impl Gateway {
     async fn may_restripe_to(&self, shape: Shape) -> Result<bool, MetadataError> {
         let map = self.metadata().map();
         Ok(map.shape() == shape
+            && write_shape(&self.state) == shape
             && is_cluster_stable(&map)
             && !self.is_cluster_nearly_full(MIN_FREE_DIVISOR).await?)
     }
@@ -344,24 +394,7 @@ impl Gateway {
             VersionOutcome::Unchanged,
         );
         for unit in self.list_units(&candidate).await? {
-            let query = IndexQuery::VersionSegments {
-                bucket,
-                key: candidate.key.clone(),
-                version_command_id: entry.command_id,
-                version_id: entry.attributes.id,
-                range: (unit.offset, unit.offset + 1),
-            };
-            let IndexResponse::Segments(segments) =
-                self.query_owning_group(&candidate, query).await?
-            else {
-                return Err(unexpected_response_error().into());
-            };
-            if unit.size == 0
-                || segments
-                    .iter()
-                    .flatten()
-                    .all(|segment| segment.stripe_row.shape() <= shape)
-            {
+            if !self.needs_restriping(&candidate, &unit, shape).await? {
                 continue;
             }
             let encryption = entry.attributes.encryption.as_deref();
@@ -372,6 +405,45 @@ impl Gateway {
             outcome = VersionOutcome::Restriped;
         }
         Ok(outcome)
+    }
+
+    /// Whether one of the unit's stripes is wider than `shape`, or narrower for no good reason.
+    async fn needs_restriping(
+        &self,
+        candidate: &CandidateVersion<'_>,
+        unit: &RestripeUnit,
+        shape: Shape,
+    ) -> Result<bool, MetadataError> {
+        let is_small = unit.size <= SMALL_BYTES_MAX as u64;
+        let has_wrong_shape = |segment: &Segment| match segment.stripe_row.shape().cmp(&shape) {
+            Ordering::Greater => true,
+            Ordering::Equal => false,
+            Ordering::Less => !is_small,
+        };
+        let mut offset = unit.offset;
+        while offset < unit.offset + unit.size {
+            let query = IndexQuery::VersionSegments {
+                bucket: candidate.bucket_id,
+                key: candidate.key.clone(),
+                version_command_id: candidate.entry.command_id,
+                version_id: candidate.entry.attributes.id,
+                range: (offset, unit.offset + unit.size),
+            };
+            let IndexResponse::Segments(segments) =
+                self.query_owning_group(candidate, query).await?
+            else {
+                return Err(unexpected_response_error());
+            };
+            let segments = segments.unwrap_or_default();
+            if segments.iter().any(has_wrong_shape) {
+                return Ok(true);
+            }
+            let Some(last_segment) = segments.last() else {
+                break;
+            };
+            offset = last_segment.object_offset + u64::from(last_segment.extent.bytes);
+        }
+        Ok(false)
     }
 
     async fn query_owning_group(

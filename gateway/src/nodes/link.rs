@@ -130,6 +130,8 @@ pub(crate) enum ResponseRecipient {
     },
     /// Any other request. Its caller awaits the response on this channel.
     Call(oneshot::Sender<FromNode>),
+    /// Like `Call`, but the request does not count as a use of the connection.
+    Echo(oneshot::Sender<FromNode>),
     /// A liveness probe.
     Probe,
     /// A query that asks which transports and endpoints the node offers to clients. The response is
@@ -139,8 +141,9 @@ pub(crate) enum ResponseRecipient {
 
 /// The latency of a response, by kind of request.
 pub(super) enum ResponseLatency {
-    Store(Duration),
-    Fetch(Duration),
+    Store(DiskId, Duration),
+    /// The disk is `None` for a fetch from several disks.
+    Fetch(Option<DiskId>, Duration),
     Delivery(Duration),
     Other,
 }
@@ -387,6 +390,14 @@ impl Link {
         receiver.await.map_err(|_| NodeError::Disconnected)
     }
 
+    /// Exchanges a large message with the node, and returns whether it succeeded.
+    pub(super) async fn echo(&self) -> bool {
+        let (sender, receiver) = oneshot::channel();
+        let recipient = ResponseRecipient::Echo(sender);
+        let result = self.send_request(RequestKind::Node, recipient, ToNode::link_probe);
+        result.is_ok() && receiver.await.is_ok()
+    }
+
     /// Sends a liveness probe, unless one is outstanding.
     pub(super) fn send_probe(&self) {
         if std::mem::replace(&mut self.request_table.lock().is_probe_outstanding, true) {
@@ -415,7 +426,10 @@ impl Link {
             }
             request_table.check_not_closed()?;
             request_table.outstanding_requests.record_request(kind, now);
-            if !matches!(recipient, ResponseRecipient::Probe) {
+            if !matches!(
+                recipient,
+                ResponseRecipient::Probe | ResponseRecipient::Echo(_)
+            ) {
                 request_table.last_used_at = now;
             }
             request_table.last_request_id = request_table.last_request_id.wrapping_add(1);
@@ -485,7 +499,7 @@ impl Link {
             },
             is_urgent,
         );
-        ResponseLatency::Store(store.sent_at.elapsed())
+        ResponseLatency::Store(store.disk, store.sent_at.elapsed())
     }
 
     /// Passes a response to the recipient of its request.
@@ -502,10 +516,17 @@ impl Link {
             pending_request
         };
         let Some(PendingRequest {
-            sent_at, recipient, ..
+            kind,
+            sent_at,
+            recipient,
+            ..
         }) = pending_request
         else {
             return ResponseLatency::Other;
+        };
+        let fetched_disk = match kind {
+            RequestKind::Fetch(disk) => Some(disk),
+            _ => None,
         };
         match (recipient, message) {
             (ResponseRecipient::Fetch { grant, inbox, tag }, FromNode::Fetched { result, .. }) => {
@@ -514,7 +535,7 @@ impl Link {
                     .map_err(NodeError::Rejected);
                 let is_urgent = result.is_err();
                 inbox.deliver(FetchResponse { tag, result }, is_urgent);
-                return ResponseLatency::Fetch(sent_at.elapsed());
+                return ResponseLatency::Fetch(fetched_disk, sent_at.elapsed());
             }
             (ResponseRecipient::Fetch { inbox, tag, .. }, _) => {
                 inbox.deliver(
@@ -533,10 +554,12 @@ impl Link {
                 inbox.deliver(FetchManyResponse { tag, result }, false);
                 // Report this as a fetch latency. Batched and single fetches share the disks'
                 // queues, so the same latency estimate decides when to hedge either kind.
-                return ResponseLatency::Fetch(sent_at.elapsed());
+                return ResponseLatency::Fetch(fetched_disk, sent_at.elapsed());
             }
             // The caller may have stopped waiting.
-            (ResponseRecipient::Call(sender), message) => drop(sender.send(message)),
+            (ResponseRecipient::Call(sender) | ResponseRecipient::Echo(sender), message) => {
+                drop(sender.send(message));
+            }
             (ResponseRecipient::DirectReadSupport, FromNode::DirectReadSupport { support, .. }) => {
                 self.record_direct_read_support(support);
             }
@@ -604,6 +627,7 @@ impl Link {
                     inbox.deliver(FetchManyResponse { tag, result: None }, false);
                 }
                 ResponseRecipient::Call(_)
+                | ResponseRecipient::Echo(_)
                 | ResponseRecipient::Probe
                 | ResponseRecipient::DirectReadSupport => {}
             }

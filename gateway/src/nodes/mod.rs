@@ -23,6 +23,7 @@ mod path;
 mod peer;
 mod recheck;
 mod rejections;
+mod slow_disks;
 mod wait_queue;
 
 pub(crate) use credits::Credit;
@@ -40,9 +41,10 @@ use dormancy::ALWAYS_CONNECTED_NODES_MAX;
 use parking_lot::{Mutex, RwLock};
 use peer::Peer;
 use rejections::RecentRejections;
-use std::collections::{BTreeMap, HashMap};
+use slow_disks::{Direction, SlowDisks};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::Metadata;
 use tenfour_placement::ClusterMap;
@@ -59,6 +61,8 @@ const MONITOR_INTERVAL: Duration = Duration::from_millis(200);
 /// How long requests share a cached health view in a large cluster. Without the cache, each request
 /// would lock every connection, of which there may be a thousand.
 const VIEW_CACHE_TTL: Duration = Duration::from_millis(5);
+/// How long a node must have been unresponsive before stripes get narrower to avoid it.
+const NARROWING_DELAY: Duration = Duration::from_secs(1);
 /// How long a read waits for dormant nodes to connect before it proceeds without them.
 const WAKE_TIMEOUT: Duration = Duration::from_millis(250);
 const WAKE_POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -86,7 +90,8 @@ struct HealthSnapshot {
     connected_or_dormant_nodes: Vec<NodeId>,
     /// Nodes whose responses are overdue.
     late_nodes: Vec<NodeId>,
-    /// Disks whose responses are overdue, even if their nodes respond to other requests.
+    /// Disks that are persistently slow or whose responses are overdue, even if their nodes respond
+    /// to other requests.
     late_disks: Vec<DiskId>,
     /// Number of nodes that are late or have late disks.
     slow_node_count: usize,
@@ -141,9 +146,11 @@ pub(crate) struct NodesState {
     peers: RwLock<HashMap<NodeId, Arc<Peer>>>,
     /// Number of dormant or waking nodes.
     dormant_node_count: Arc<AtomicUsize>,
-    /// The cached health views for writes (index 0) and reads (index 1), each with the time at
-    /// which it was computed.
-    cached_views: [Mutex<Option<(Instant, HealthView)>>; 2],
+    /// The cached health views for writes (index 0), reads (1) and shapes (2), each with the time
+    /// at which it was computed.
+    cached_views: [Mutex<Option<(Instant, HealthView)>>; 3],
+    is_probing_links: AtomicBool,
+    slow_disks: SlowDisks,
     rejections: RecentRejections,
     disk_fill_levels: ArcSwap<DiskFillLevels>,
     disk_full_notify: Notify,
@@ -165,6 +172,8 @@ impl NodesState {
             peers: RwLock::default(),
             dormant_node_count: Arc::default(),
             cached_views: Default::default(),
+            is_probing_links: AtomicBool::new(false),
+            slow_disks: SlowDisks::default(),
             rejections: RecentRejections::default(),
             disk_fill_levels: ArcSwap::default(),
             disk_full_notify: Notify::new(),
@@ -310,6 +319,28 @@ impl NodeRegistry {
         self.compute_view(self.store_hedge_delay() / 2, true)
     }
 
+    /// Returns the health view for choosing a stripe's shape. A brief delay does not count, because
+    /// a narrow stripe has to be rewritten later.
+    pub(crate) fn view_for_shapes(&self) -> HealthView {
+        let late_threshold = NARROWING_DELAY.scaled().max(2 * self.store_hedge_delay());
+        self.get_or_compute_view(2, || self.compute_view(late_threshold, true))
+    }
+
+    /// Starts probing each connection with large messages. The nodes must support feature level 5.
+    pub(crate) fn start_probing_links(&self) {
+        self.state.is_probing_links.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns the nodes to which connecting fails, or whose connection has stalled.
+    pub(crate) fn unreachable_nodes(&self) -> BTreeSet<NodeId> {
+        let is_unreachable = |peer: &Peer| {
+            !peer.dormancy().is_dormant_or_waking() && (peer.is_stalled() || peer.link().is_none())
+        };
+        let peers = self.state.peers.read();
+        let unreachable_peers = peers.iter().filter(|(_, peer)| is_unreachable(peer));
+        unreachable_peers.map(|(node, _)| *node).collect()
+    }
+
     /// Returns the health view for reads.
     pub(crate) fn view_for_reading(&self) -> HealthView {
         self.get_or_compute_view(1, || self.compute_view(2 * self.fetch_hedge_delay(), false))
@@ -350,6 +381,10 @@ impl NodeRegistry {
                 }
                 continue;
             };
+            // A read may still need a stalled node, but a write would only wait for it.
+            if include_stores && peer.is_stalled() {
+                continue;
+            }
             let lateness = link.lateness(late_threshold, include_stores);
             snapshot.connected_or_dormant_nodes.push(*node);
             snapshot.slow_node_count +=
@@ -359,6 +394,13 @@ impl NodeRegistry {
                 .extend(lateness.is_node_late.then_some(*node));
             snapshot.late_disks.extend(lateness.late_disks);
         }
+        let direction = if include_stores {
+            Direction::Store
+        } else {
+            Direction::Fetch
+        };
+        let slow_disks = self.state.slow_disks.avoided_disks(direction);
+        snapshot.late_disks.extend(slow_disks);
         snapshot.connected_or_dormant_nodes.sort_unstable();
         snapshot.late_nodes.sort_unstable();
         snapshot.late_disks.sort_unstable();
@@ -461,6 +503,10 @@ async fn monitor_nodes(registry: NodeRegistry, metadata: Metadata) {
     poll_timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         poll_timer.tick().await;
+        registry
+            .state
+            .slow_disks
+            .refresh(tokio::time::Instant::now());
         let map = metadata.map();
         if applied_epoch != Some(map.epoch) {
             applied_epoch = Some(map.epoch);

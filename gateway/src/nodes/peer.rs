@@ -10,8 +10,10 @@
 use super::dormancy::{ALWAYS_CONNECTED_NODES_MAX, Dormancy, IDLE_TIMEOUT};
 use super::link::{Link, ResponseLatency};
 use super::path::{EndpointSelector, NodeConnection};
+use super::slow_disks::Direction;
 use super::{NodesState, credits::CreditPool};
 use parking_lot::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tenfour_placement::{Node, NodeState};
@@ -43,10 +45,21 @@ const LIVENESS_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// `PeerContext::upgrade_interval`.
 const SLOT_REQUEST_BACKOFF_MAX: u64 = 16;
 
+/// Interval between probes of a connection with a large message. It grows by this much for every
+/// `NODES_PER_ECHO_INTERVAL` nodes, so that a gateway's probes have a constant cost.
+const ECHO_INTERVAL: Duration = Duration::from_secs(2);
+const NODES_PER_ECHO_INTERVAL: usize = 64;
+/// A connection is stalled once a probe has got no response, and nothing else has arrived, in this
+/// many consecutive checks. One check is not enough, because the gateway may have been paused.
+const SILENT_CHECKS_MAX: u32 = 3;
+
 pub(super) struct Peer {
     node_id: NodeId,
     map_entry: Mutex<Node>,
     link: Mutex<Option<Arc<Link>>>,
+    /// Set when a connection stalls, and cleared only by a successful probe. A new connection alone
+    /// proves little, because its handshake also works on a path that drops large packets.
+    is_stalled: AtomicBool,
     dormancy: Arc<Dormancy>,
     task: Mutex<Option<JoinHandle<()>>>,
 }
@@ -64,6 +77,7 @@ impl Peer {
             node_id,
             map_entry: Mutex::new(map_entry.clone()),
             link: Mutex::new(None),
+            is_stalled: AtomicBool::new(false),
             dormancy: Arc::new(Dormancy::new(&nodes_state.dormant_node_count)),
             task: Mutex::new(None),
         });
@@ -77,6 +91,10 @@ impl Peer {
 
     pub(super) fn link(&self) -> Option<Arc<Link>> {
         self.link.lock().clone()
+    }
+
+    pub(super) fn is_stalled(&self) -> bool {
+        self.is_stalled.load(Ordering::Relaxed)
     }
 
     pub(super) fn dormancy(&self) -> &Dormancy {
@@ -249,6 +267,7 @@ async fn serve_connection(
     ));
     let close_reason = tokio::select! {
         reason = &mut receive_loop => reason,
+        reason = probe_with_large_messages(peer, context, nodes_state, &link) => reason,
         replacement = wait_for_better_connection(peer, context, selector, &link, (&endpoint, slot_count)) => {
             // Requests in flight complete on the old connection, and new ones use the new
             // connection.
@@ -339,6 +358,41 @@ async fn wait_for_better_connection(
         {
             return replacement;
         }
+    }
+}
+
+/// Keeps `Peer::is_stalled` up to date. Returns only when the gateway has been dropped.
+async fn probe_with_large_messages(
+    peer: &Peer,
+    context: &PeerContext,
+    nodes_state: &Weak<NodesState>,
+    link: &Link,
+) -> String {
+    let check_interval = context.node_down_timeout / SILENT_CHECKS_MAX;
+    loop {
+        let Some((is_probing, node_count)) = nodes_state.upgrade().map(|state| {
+            let is_probing = state.is_probing_links.load(Ordering::Relaxed);
+            (is_probing, state.peers.read().len())
+        }) else {
+            return "the gateway is shutting down".to_owned();
+        };
+        if is_probing {
+            let mut echo = std::pin::pin!(link.echo());
+            let mut silent_check_count = 0;
+            let has_succeeded = loop {
+                match timeout(check_interval, &mut echo).await {
+                    Ok(has_succeeded) => break has_succeeded,
+                    Err(_) if link.is_silent(check_interval / 2) => silent_check_count += 1,
+                    Err(_) => silent_check_count = 0,
+                }
+                if silent_check_count == SILENT_CHECKS_MAX {
+                    peer.is_stalled.store(true, Ordering::Relaxed);
+                }
+            };
+            peer.is_stalled.fetch_and(!has_succeeded, Ordering::Relaxed);
+        }
+        let interval_count = node_count.div_ceil(NODES_PER_ECHO_INTERVAL).max(1);
+        sleep(ECHO_INTERVAL.scaled() * interval_count as u32).await;
     }
 }
 
@@ -442,6 +496,7 @@ async fn receive_messages(
                 | FromNode::Status { request_id, .. }
                 | FromNode::Copies { request_id, .. }
                 | FromNode::DirectReadSupport { request_id, .. }
+                | FromNode::Echo { request_id, .. }
                 | FromNode::Topology { request_id, .. }),
             ) => link.complete_request(request_id, message),
             Ok(FromNode::Delivered { request_id, result }) => {
@@ -456,10 +511,18 @@ async fn receive_messages(
             return "the gateway is shutting down".to_owned();
         };
         match latency {
-            ResponseLatency::Store(elapsed) => {
+            ResponseLatency::Store(disk, elapsed) => {
+                nodes_state
+                    .slow_disks
+                    .record(Direction::Store, disk, elapsed, Instant::now());
                 nodes_state.config.store_latency.record_latency(elapsed);
             }
-            ResponseLatency::Fetch(elapsed) => {
+            ResponseLatency::Fetch(disk, elapsed) => {
+                if let Some(disk) = disk {
+                    nodes_state
+                        .slow_disks
+                        .record(Direction::Fetch, disk, elapsed, Instant::now());
+                }
                 nodes_state.config.fetch_latency.record_latency(elapsed);
             }
             ResponseLatency::Delivery(elapsed) => {

@@ -29,7 +29,7 @@ const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Tracks a PUT's remaining bytes, and sizes its stripes.
 pub(super) struct StripePlanner {
-    /// The number of data shards in each stripe of the request.
+    /// The shape of the stripe that was planned last.
     shape: Shape,
     remaining_bytes: u64,
     /// Number of object bytes in the stripes filled so far.
@@ -42,13 +42,13 @@ pub(super) struct StripePlanner {
 }
 
 impl StripePlanner {
-    pub(super) fn new(size: u64, shape: Shape, is_encrypted: bool) -> Self {
+    pub(super) fn new(size: u64, is_encrypted: bool) -> Self {
         Self {
-            shape,
+            shape: Shape::FULL,
             remaining_bytes: size,
             consumed_bytes: 0,
             is_encrypted,
-            bytes_per_grace_period: shape.data_bytes_max(),
+            bytes_per_grace_period: Shape::FULL.data_bytes_max(),
             short_stripe_count: 0,
         }
     }
@@ -69,9 +69,17 @@ impl StripePlanner {
     }
 
     /// Returns the next stripe's geometry, or `None` if no data remains.
-    pub(super) fn plan_next_stripe(&self, allocator: &MemoryAllocator) -> Option<StripeGeometry> {
+    pub(super) fn plan_next_stripe(
+        &mut self,
+        allocator: &MemoryAllocator,
+        choose_shape: impl FnOnce() -> Shape,
+    ) -> Option<StripeGeometry> {
+        if self.remaining_bytes == 0 {
+            return None;
+        }
+        self.shape = choose_shape();
         let max_bytes = if self.evict_and_check_scarcity(allocator) {
-            self.bytes_per_grace_period
+            self.bytes_per_grace_period.min(self.shape.data_bytes_max())
         } else {
             self.shape.data_bytes_max()
         };

@@ -23,7 +23,7 @@ use crate::store::{GroupArchive, LogStore, REJOIN_HELP};
 use bytes::Bytes;
 use openraft::error::{Fatal, RaftError};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
-use openraft::{Config, ConfigError, SnapshotPolicy};
+use openraft::{Config, ConfigError, ServerState, SnapshotPolicy};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -116,7 +116,7 @@ impl RaftGroup {
             NetworkFactory::new(group.0, peer_links, log.clone(), archive.clone());
         let network = network_factory.group_network();
         let left_at_index = log.left_at_index();
-        let raft_config = build_raft_config(group, timing, left_at_index.is_none())?;
+        let raft_config = build_raft_config(group, timing)?;
         let start_future = Box::pin(Raft::new(
             replica_id,
             Arc::new(raft_config),
@@ -143,6 +143,7 @@ impl RaftGroup {
             group,
             raft: raft.clone(),
             commit_latency: Arc::clone(&commit_latency),
+            reachability: Arc::clone(&network.links.reachability),
         };
         let read_server = ReadServer {
             group,
@@ -163,7 +164,7 @@ impl RaftGroup {
             tokio::spawn(election::run_elections(
                 raft.clone(),
                 timing,
-                Arc::clone(&network.election_blocked),
+                Arc::clone(&network),
                 Arc::clone(&liveness),
                 left_at_index,
             )),
@@ -297,10 +298,31 @@ impl RaftGroup {
         self.network
             .vote_guard
             .record_leader_commit(request.leader_commit);
-        self.raft
-            .append_entries(request)
-            .await
-            .map_err(|error| GroupError::Raft(error.into()))
+        let result = self.raft.append_entries(request).await;
+        let response = result.map_err(|error| GroupError::Raft(error.into()))?;
+        if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+            self.liveness.record_append();
+        }
+        Ok(response)
+    }
+
+    /// Returns whether this replica would vote for a candidate whose log ends at `last_log_id`.
+    pub(crate) fn grants_pre_vote(&self, last_log_id: Option<LogId>) -> bool {
+        let is_leader = self.raft.server_metrics().borrow().state == ServerState::Leader;
+        let has_working_leader = if is_leader {
+            self.has_quorum() && !self.network.is_yielding()
+        } else {
+            self.liveness.has_live_leader()
+        };
+        !has_working_leader && last_log_id >= self.raft.data_metrics().borrow().last_log
+    }
+
+    /// Returns the leader, if it is another replica and this one has just heard from it.
+    pub(crate) fn live_leader(&self) -> Option<(u64, Replica)> {
+        let leader_id = self
+            .leader_id()
+            .filter(|_| self.liveness.has_live_leader())?;
+        Some((leader_id, self.member(leader_id)?))
     }
 
     /// If the current leader's log conflicts with the entries that this replica has applied,
@@ -506,11 +528,7 @@ struct LastCheckpoint {
     retention: LogRetention,
 }
 
-fn build_raft_config(
-    group: MetaGroupId,
-    timing: RaftTiming,
-    may_campaign: bool,
-) -> Result<Config, Box<ConfigError>> {
+fn build_raft_config(group: MetaGroupId, timing: RaftTiming) -> Result<Config, Box<ConfigError>> {
     let to_millis = |duration: Duration| duration.as_millis() as u64;
     Config {
         cluster_name: format!("group {}", group.0),
@@ -518,7 +536,8 @@ fn build_raft_config(
         election_timeout_min: to_millis(timing.election_timeout_min.scaled()),
         election_timeout_max: to_millis(timing.election_timeout_max.scaled()),
         install_snapshot_timeout: 10_000,
-        enable_elect: may_campaign,
+        // `election::run_elections` starts them, after a pre-vote.
+        enable_elect: false,
         max_payload_entries: ENTRIES_PER_MESSAGE_MAX,
         replication_lag_threshold: CAUGHT_UP_LAG_ENTRIES,
         snapshot_policy: SnapshotPolicy::Never,

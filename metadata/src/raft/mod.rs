@@ -22,7 +22,7 @@ pub(crate) use catching_up::{CatchUpTracker, RESUME_TIMEOUT};
 pub(crate) use group::{GroupConfig, GroupError, RaftGroup};
 pub(crate) use machine::StateMachine;
 pub(crate) use network::{
-    GroupHeartbeat, InvalidAddress, PeerLinks, SnapshotBegin, run_combined_heartbeats,
+    GroupHeartbeat, InvalidAddress, PeerLinks, Reachability, SnapshotBegin, run_combined_heartbeats,
 };
 pub(crate) use reader::{ClusterQueryHandler, ReadQuery};
 pub(crate) use reply::{

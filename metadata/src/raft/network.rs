@@ -12,10 +12,15 @@
 mod append;
 mod catch_up;
 mod heartbeats;
+mod pre_vote;
+mod reachability;
 mod transfers;
 mod vote_guard;
 
+pub(super) use heartbeats::has_majority;
 pub(crate) use heartbeats::{GroupHeartbeat, GroupLiveness, run_combined_heartbeats};
+pub(super) use pre_vote::wins_pre_vote;
+pub(crate) use reachability::Reachability;
 pub(super) use vote_guard::poll_peer_logs;
 
 use crate::raft::CatchUpTracker;
@@ -58,6 +63,8 @@ struct PeerConnections {
     control_link: Arc<Link>,
     /// A separate connection for large batches of entries, so that they do not delay heartbeats.
     bulk_link: Link,
+    /// A separate connection for the requests that this replica relays for clients.
+    relay_link: Arc<Link>,
     append_size_limit: AppendSizeLimit,
 }
 
@@ -67,6 +74,7 @@ impl PeerConnections {
         Arc::new(Self {
             control_link: Arc::new(new_link()),
             bulk_link: new_link(),
+            relay_link: Arc::new(new_link()),
             append_size_limit: AppendSizeLimit::default(),
         })
     }
@@ -79,6 +87,7 @@ pub(crate) struct PeerLinks {
     peers: Mutex<PeerMap>,
     transfers: Arc<OutgoingTransfers>,
     liveness_registry: LivenessRegistry,
+    pub(crate) reachability: Arc<Reachability>,
 }
 
 impl PeerLinks {
@@ -97,6 +106,7 @@ impl PeerLinks {
             peers,
             transfers,
             liveness_registry,
+            reachability: Arc::default(),
         }
     }
 
@@ -108,6 +118,16 @@ impl PeerLinks {
     ) -> Result<Arc<Link>, InvalidAddress> {
         Ok(Arc::clone(
             &self.connections_to(replica_id, replica)?.control_link,
+        ))
+    }
+
+    pub(crate) fn relay_link(
+        &self,
+        replica_id: u64,
+        replica: &Replica,
+    ) -> Result<Arc<Link>, InvalidAddress> {
+        Ok(Arc::clone(
+            &self.connections_to(replica_id, replica)?.relay_link,
         ))
     }
 
@@ -153,8 +173,11 @@ pub(crate) struct NetworkFactory(Arc<GroupNetwork>);
 
 /// State shared by all of one Raft group's network clients. There is one client per peer.
 pub(super) struct GroupNetwork {
-    group_id: u16,
-    links: Arc<PeerLinks>,
+    pub(super) group_id: u16,
+    pub(super) links: Arc<PeerLinks>,
+    /// Until this time, this leader sends no entries or heartbeats, so that the others elect a
+    /// better connected one. openraft 0.9 cannot transfer leadership.
+    yield_until: Mutex<Option<Instant>>,
     /// Notified when a peer with a shorter log rejects this replica's vote request only because it
     /// voted for itself. This replica then campaigns again.
     pub(super) election_blocked: Arc<Notify>,
@@ -166,6 +189,18 @@ pub(super) struct GroupNetwork {
     /// The Raft log. It and `archive` supply the entries for lagging replicas.
     log: LogStore,
     archive: GroupArchive,
+}
+
+impl GroupNetwork {
+    pub(super) fn yield_leadership_until(&self, deadline: Option<Instant>) {
+        *self.yield_until.lock() = deadline;
+    }
+
+    pub(super) fn is_yielding(&self) -> bool {
+        self.yield_until
+            .lock()
+            .is_some_and(|deadline| Instant::now() < deadline)
+    }
 }
 
 impl NetworkFactory {
@@ -181,6 +216,7 @@ impl NetworkFactory {
         Self(Arc::new(GroupNetwork {
             group_id,
             links,
+            yield_until: Mutex::default(),
             election_blocked,
             catch_up_tracker,
             supervisor,
@@ -242,6 +278,8 @@ enum CallError {
     Malformed,
     #[error("this replica is no longer the leader: it has voted for another leader")]
     Deposed,
+    #[error("this replica is handing its leadership over to a better connected one")]
+    Yielding,
 }
 
 impl PeerClient {
@@ -429,6 +467,9 @@ impl RaftNetwork<TypeConfig> for PeerClient {
     ) -> Result<AppendEntriesResponse<u64>, RpcError> {
         self.ensure_not_deposed(request.vote)
             .map_err(to_rpc_error)?;
+        if self.network.is_yielding() {
+            return Err(to_rpc_error(CallError::Yielding));
+        }
         let (prev_log_id, timeout) = (request.prev_log_id, option.hard_ttl());
         let last_log_id = request
             .entries

@@ -1,9 +1,11 @@
 //! Proposes commands to Raft in batches. Commands that arrive while the previous log entry is in
 //! flight share the next entry.
 //!
-//! This module checks that each command decodes, but does not otherwise interpret it.
+//! This module checks that each command decodes, and rejects new objects while the replicas' disks
+//! are full. It does not otherwise interpret commands.
 
 use crate::raft::election::current_leader_id;
+use crate::raft::network::{Reachability, has_majority};
 use crate::raft::reply::{deliver_outcome, respond_and_flush, respond_to_all_with_error};
 use crate::raft::{CommandReply, ReplyTo, RequestError};
 use crate::raft_types::{BatchBuilder, Raft, Replica, Replies};
@@ -25,6 +27,7 @@ pub(super) struct Proposer {
     pub(super) raft: Raft,
     /// Time from proposing an entry until it is committed and applied.
     pub(super) commit_latency: Arc<Histogram>,
+    pub(super) reachability: Arc<Reachability>,
 }
 
 impl Proposer {
@@ -53,13 +56,12 @@ impl Proposer {
             let mut batch_builder = BatchBuilder::new();
             let mut reply_targets = Vec::with_capacity(pending_commands.len());
             let mut commands_for_next_entry = Vec::new();
+            let is_out_of_space = self.is_out_of_space();
             for (encoded_command, reply_to) in pending_commands.drain(..) {
                 if !commands_for_next_entry.is_empty() {
                     commands_for_next_entry.push((encoded_command, reply_to));
-                } else if !self.is_decodable(&encoded_command) {
-                    let error = RequestError::Rejected(
-                        "the metadata replica failed to decode the command".to_owned(),
-                    );
+                } else if let Err(reason) = self.admit(&encoded_command, is_out_of_space) {
+                    let error = RequestError::Rejected(reason.to_owned());
                     respond_and_flush(self.group.0, reply_to, Err(error));
                 } else if batch_builder.try_push(&encoded_command) {
                     reply_targets.push(reply_to);
@@ -74,19 +76,34 @@ impl Proposer {
         }
     }
 
-    /// Whether `encoded_command` decodes as the command type of this group. A command that does not
-    /// decode must not be proposed, because every replica would fail when applying it.
-    fn is_decodable(&self, encoded_command: &[u8]) -> bool {
+    /// Whether too few voters have disk space to commit new objects. One full disk does not stop
+    /// writes, since it costs the group at most that replica.
+    fn is_out_of_space(&self) -> bool {
+        let metrics = self.raft.server_metrics();
+        let metrics = metrics.borrow();
+        let full_replicas = self.reachability.full_replicas(metrics.id);
+        let membership = metrics.membership_config.membership();
+        !full_replicas.is_empty()
+            && metrics.state == ServerState::Leader
+            && !has_majority(membership, |id| !full_replicas.contains(id))
+    }
+
+    /// Returns why the command must not be proposed, if so. One that does not decode would make
+    /// every replica fail when applying it.
+    fn admit(&self, encoded_command: &[u8], is_out_of_space: bool) -> Result<(), &'static str> {
+        const UNDECODABLE: &str = "the metadata replica failed to decode the command";
         if self.group.0 == 0 {
-            matches!(
-                postcard::take_from_bytes::<ClusterEnvelope>(encoded_command),
-                Ok((_, []))
-            )
-        } else {
-            matches!(
-                postcard::take_from_bytes::<Envelope<IndexCommand>>(encoded_command),
-                Ok((_, []))
-            )
+            return match postcard::take_from_bytes::<ClusterEnvelope>(encoded_command) {
+                Ok((_, [])) => Ok(()),
+                _ => Err(UNDECODABLE),
+            };
+        }
+        match postcard::take_from_bytes::<Envelope<IndexCommand>>(encoded_command) {
+            Ok((envelope, [])) if is_out_of_space && adds_rows(&envelope.command) => Err(
+                "the disks of the metadata replicas are full: free space on them, or delete objects",
+            ),
+            Ok((_, [])) => Ok(()),
+            _ => Err(UNDECODABLE),
         }
     }
 
@@ -156,6 +173,21 @@ impl Proposer {
             outbox.try_flush();
         }
     }
+}
+
+/// Whether a command stores new objects, parts or stripes.
+fn adds_rows(command: &IndexCommand) -> bool {
+    matches!(
+        command,
+        IndexCommand::PutObject { .. }
+            | IndexCommand::PutVersion { .. }
+            | IndexCommand::CreateUpload { .. }
+            | IndexCommand::PutPart { .. }
+            | IndexCommand::InsertCopiedVersion { .. }
+            | IndexCommand::Repack { .. }
+            | IndexCommand::Restripe { .. }
+            | IndexCommand::Encrypt { .. }
+    )
 }
 
 /// Returns a `NotLeader` error if this replica is not the leader. Call this only before proposing,

@@ -179,6 +179,8 @@ impl ClusterGroup {
         let applied_state = AppliedState::open(MetaGroupId(0), tables, dir)?;
         let leader_state = ClusterGroupState::new(
             applied_state.state_machine.clone(),
+            1,
+            Arc::default(),
             Duration::from_millis(NODE_SUSPECT_AFTER_MS),
             None,
         );

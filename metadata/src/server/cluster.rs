@@ -5,7 +5,11 @@
 //! caller first confirms leadership with Raft's read index protocol. All other reads return what
 //! this replica has applied so far, which may be stale.
 
-use crate::raft::StateMachine;
+mod links;
+
+pub(super) use links::LinkMonitor;
+
+use crate::raft::{Reachability, StateMachine};
 use crate::server::changed::ChangedParts;
 use crate::server::history::DeltaHistory;
 use crate::server::levels::FeatureLevels;
@@ -82,6 +86,24 @@ pub(super) struct LastHeartbeat {
     pub(super) clock_reading: Option<(u64, Instant)>,
 }
 
+impl LastHeartbeat {
+    /// Returns the record of a node that was serving at `now`, and has reported nothing else.
+    pub(super) fn without_details(now: Instant) -> Self {
+        Self {
+            received_at: now,
+            last_serving_at: Some(now),
+            poisoned_disks: Vec::new(),
+            repair: RepairProgress::default(),
+            gc: GcProgress::default(),
+            scrub: ScrubProgress::default(),
+            disk_statuses: Vec::new(),
+            offline_disks: Vec::new(),
+            disk_metrics: Vec::new(),
+            clock_reading: None,
+        }
+    }
+}
+
 pub(super) struct ClusterGroupState {
     state_machine: StateMachine,
     newest_view: Mutex<Option<Arc<ClusterView>>>,
@@ -97,6 +119,10 @@ pub(super) struct ClusterGroupState {
     /// Each gateway's last report of its open object handles, and when that report arrived. Keyed
     /// by gateway name.
     handle_reports: Mutex<BTreeMap<String, (Instant, HandleUsage)>>,
+    /// Maintained only on the leader. Lock order: `node_heartbeats` before `link_monitor`.
+    pub(super) link_monitor: Mutex<LinkMonitor>,
+    replica_id: u64,
+    reachability: Arc<Reachability>,
     /// Cluster-wide repair throughput. Maintained only on the leader.
     pub(super) repair_rate: Mutex<RepairRate>,
     suspect_after: Duration,
@@ -112,6 +138,8 @@ pub(super) struct ClusterGroupState {
 impl ClusterGroupState {
     pub(super) fn new(
         state_machine: StateMachine,
+        replica_id: u64,
+        reachability: Arc<Reachability>,
         suspect_after: Duration,
         out_after: Option<Duration>,
     ) -> Self {
@@ -127,6 +155,9 @@ impl ClusterGroupState {
             node_heartbeats,
             lease_heartbeats,
             handle_reports: Mutex::default(),
+            link_monitor: Mutex::default(),
+            replica_id,
+            reachability,
             repair_rate,
             suspect_after,
             out_after,
@@ -247,6 +278,12 @@ impl ClusterGroupState {
                 });
                 ClusterResponse::HandlesReported
             }
+            ClusterQuery::ReportLinks { reporter, report } => ClusterResponse::LinksReported {
+                clock_offset_ms: self
+                    .link_monitor
+                    .lock()
+                    .record(reporter, report, Instant::now()),
+            },
             ClusterQuery::Status => {
                 let Some(cluster) = view.overview.cluster_id else {
                     return Err(TableError::Store(
@@ -302,6 +339,10 @@ impl ClusterGroupState {
                         .collect(),
                     node_out_after_ms: Some(self.out_after.unwrap_or_default().as_millis() as u64),
                     handles: self.recent_handle_reports(),
+                    links: self
+                        .link_monitor
+                        .lock()
+                        .status(self.replica_id, &self.reachability),
                 })
             }
         })

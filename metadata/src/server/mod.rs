@@ -9,12 +9,14 @@
 pub mod bench;
 mod changed;
 mod cluster;
+mod disk_reserve;
 mod greeting;
 mod groups;
 mod history;
 mod leader;
 mod levels;
 mod locations;
+mod peer_probes;
 mod repair_rate;
 mod service;
 mod shrink;
@@ -113,6 +115,8 @@ pub struct MetadataServerConfig {
     /// Size limit of the archive of purged log entries, across all groups. A replica that has been
     /// offline needs no snapshot if the archive still has the entries that it lacks.
     pub log_archive_bytes: u64,
+    /// The rack of this replica's host, for the health model.
+    pub rack: Option<String>,
     /// Builds the response for machines that present a join token. With `None`, join requests are
     /// rejected.
     pub join_handler: Option<JoinHandler>,
@@ -152,6 +156,7 @@ impl MetadataServerConfig {
             timing: RaftTiming::default(),
             log_retained_entries: 2_000,
             log_archive_bytes: LOG_ARCHIVE_BYTES_DEFAULT,
+            rack: None,
             join_handler: None,
         }
     }

@@ -52,6 +52,21 @@ pub(crate) struct LogDatabase {
     archive_segments: Arc<SegmentFiles>,
 }
 
+/// sled writes a snapshot whenever it opens. A full disk or a crash can leave that file unfinished,
+/// and sled 0.34 would then read it and report the whole store as corrupted.
+fn remove_unfinished_snapshots(dir: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(dir)? {
+        let path = entry?.path();
+        if path
+            .extension()
+            .is_some_and(|extension| extension == "generating")
+        {
+            fs::remove_file(path)?;
+        }
+    }
+    Ok(())
+}
+
 impl LogDatabase {
     /// Opens or creates the database in `dir`. A new database and its directory are durable on
     /// return. Blocks on I/O. If a previous process or handle still holds sled's file lock, waits
@@ -68,6 +83,7 @@ impl LogDatabase {
         tenfour_metadata_client::dir::create_durably(dir)
             .map_err(|error| io_error(error.to_string()))?;
         wait_until_unlocked(&dir.join("db"));
+        remove_unfinished_snapshots(dir).map_err(|error| io_error(error.to_string()))?;
         let config = sled::Config::default()
             .path(dir)
             .segment_size(SLED_SEGMENT_BYTES)
@@ -582,4 +598,17 @@ fn prepend_checksum(key: &[u8], payload: &[u8]) -> Vec<u8> {
     value.extend_from_slice(&checksum(key, payload));
     value.extend_from_slice(payload);
     value
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unfinished_snapshot_is_not_taken_for_damage() {
+        let dir = tempfile::tempdir().unwrap();
+        drop(LogDatabase::open(dir.path()).unwrap());
+        std::fs::write(dir.path().join("snap.00000000FFFF0000.generating"), "").unwrap();
+        LogDatabase::open(dir.path()).unwrap();
+    }
 }

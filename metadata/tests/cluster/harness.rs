@@ -244,6 +244,13 @@ impl Cluster {
         }
     }
 
+    /// Cuts the link between two replicas, which both still reach the others.
+    pub fn cut_link(&self, first_id: u64, second_id: u64) {
+        for pair in [(first_id, second_id), (second_id, first_id)] {
+            self.proxies[&pair].partition_flag.send_replace(true);
+        }
+    }
+
     /// Resets a replica's connections with its peers, and drops any buffered data.
     pub fn break_connections(&self, replica_id: u64) {
         let proxies = self

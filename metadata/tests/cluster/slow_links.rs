@@ -1,6 +1,6 @@
 //! Tests of replicas whose network connections are slow or partitioned.
 
-use crate::harness::{Cluster, ObjectWriter, TIMEOUT, fetch_status};
+use crate::harness::{Cluster, ObjectWriter, TIMEOUT, fetch_status, wait_for_leader};
 use crate::members::wait_until_caught_up;
 use futures::StreamExt;
 use std::time::{Duration, Instant};
@@ -98,6 +98,47 @@ async fn partitioned_voter_is_reported_as_lagging() {
         assert!(Instant::now() < deadline, "{status:?}");
     }
     cluster.set_partitioned(3, false);
+    wait_for_tolerated_failures(&writer, 1).await;
+    cluster.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn partitioned_follower_does_not_depose_the_leader() {
+    let mut cluster = Cluster::start().await;
+    let writer = ObjectWriter::new(cluster.connect().await).await;
+    wait_for_tolerated_failures(&writer, 1).await;
+    let group = writer.group_of("key");
+    let follower_id = wait_for_leader(&writer.metadata, group).await % 3 + 1;
+    let term = async || {
+        let status = fetch_status(&writer.metadata).await;
+        status.group_status(group).unwrap().term
+    };
+    let term_before = term().await;
+    cluster.set_partitioned(follower_id, true);
+    // Several election timeouts.
+    tokio::time::sleep(Duration::from_secs(6)).await;
+    cluster.set_partitioned(follower_id, false);
+    writer.put_object("key", 1).await;
+    wait_for_tolerated_failures(&writer, 1).await;
+    assert_eq!(term().await, term_before);
+    cluster.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leadership_moves_to_the_replica_that_reaches_both_others() {
+    let mut cluster = Cluster::start().await;
+    let writer = ObjectWriter::new(cluster.connect().await).await;
+    wait_for_tolerated_failures(&writer, 1).await;
+    let group = writer.group_of("key");
+    let leader_id = wait_for_leader(&writer.metadata, group).await;
+    let follower_id = leader_id % 3 + 1;
+    cluster.cut_link(leader_id, follower_id);
+    let deadline = Instant::now() + TIMEOUT;
+    while wait_for_leader(&writer.metadata, group).await != follower_id % 3 + 1 {
+        assert!(Instant::now() < deadline, "the leader did not yield");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    writer.put_object("key", 1).await;
     wait_for_tolerated_failures(&writer, 1).await;
     cluster.stop_all().await;
 }

@@ -2,7 +2,7 @@
 //! open for at least one repair round. A round is one pass over this node's shards.
 
 use crate::config::NodeConfig;
-use crate::peer::Peer;
+use crate::peer::{Peer, connect_to_node};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -77,31 +77,12 @@ impl PeerConnections {
     }
 
     async fn connect(&self, node: NodeId, map: &ClusterMap) -> Option<Peer> {
-        let hello = Hello {
-            node,
-            ..self.hello.clone()
-        };
-        let advertised_endpoints = &map.nodes.get(&node)?.endpoints;
-        // Choose the first endpoint based on both node ids, so that connections from different
-        // nodes spread over the peer's network interfaces.
-        let endpoint_offset = self.hello.node.0.wrapping_add(node.0) as usize;
-        for endpoint in self
-            .domain
-            .candidate_endpoints(advertised_endpoints, endpoint_offset)
-        {
-            match Peer::connect(&self.domain, &endpoint, &hello).await {
-                Ok(peer) => return Some(peer),
-                Err(error) => {
-                    tracing::info!(
-                        node = %node,
-                        %endpoint,
-                        reason = error.to_string(),
-                        "failed to connect to another node for shard repair"
-                    );
-                }
-            }
-        }
-        None
+        let result = connect_to_node(&self.domain, &self.hello, node, map).await;
+        result
+            .inspect_err(|reason| {
+                tracing::info!(%node, reason, "failed to connect to another node for shard repair");
+            })
+            .ok()
     }
 
     pub(super) async fn close_all(&self) {

@@ -10,13 +10,13 @@ use super::latency::DiskLatencies;
 use super::peers::PeerConnections;
 use super::progress::RepairCounters;
 use crate::config::NodeConfig;
-use crate::peer::FetchError;
+use crate::peer::{FetchError, open_client_domain};
 use crate::rate_limiter::RateLimiter;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
 use tenfour_erasure::Codec;
-use tenfour_rdma::{Buffer, Domain, DomainConfig, OpenError, Pool, all_and_optional_providers};
+use tenfour_rdma::{Buffer, OpenError, Pool};
 use tenfour_types::Scaled;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
@@ -106,16 +106,8 @@ impl RepairResources {
 
 impl RepairPool {
     fn new(config: &NodeConfig) -> Result<Self, OpenError> {
-        let (providers, optional_providers) = all_and_optional_providers(&config.fabric);
-        let (domain_name, cluster_key) = (
-            format!("repair-{}", config.node.0),
-            config.cluster_key.clone(),
-        );
         let pool_bytes = config.repair.memory_bytes_for_disks(config.disks.len());
-        let mut domain_config =
-            DomainConfig::with_providers(providers, &domain_name, cluster_key, pool_bytes);
-        domain_config.tunables = config.tunables.clone();
-        let domain = Domain::open_with_fallback(domain_config, &optional_providers)?;
+        let domain = open_client_domain(config, "repair", pool_bytes)?;
         let buffer_pool = domain.pool().clone();
         // Keep an eighth of the pool unreservable, so that fragmentation does not make a reserved
         // allocation fail.

@@ -437,6 +437,16 @@ impl PeerSession {
                     .await;
                 Ok(())
             }
+            ToNode::Echo {
+                request_id,
+                padding,
+            } => {
+                self.send_message(&FromNode::Echo {
+                    request_id,
+                    padding,
+                })
+                .await
+            }
             ToNode::StartWrite {
                 request_id,
                 deliver_request_id,

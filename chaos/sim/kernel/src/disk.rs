@@ -27,6 +27,8 @@ pub enum DiskFault {
     Full,
     /// Some calls fail with `EIO`.
     Failing,
+    /// Flushes and positional reads take this much longer.
+    Slow { extra_latency_ns: u64 },
 }
 
 /// On a disk with `DiskFault::Failing`, one system call in this many fails, on average.

@@ -26,6 +26,20 @@ pub fn handle_file_syscall(
     let fd = arg0 as i32;
     let is_real_kernel_fd = fd < FIRST_FD && fd > 2;
     let cwd_fd = libc::AT_FDCWD;
+    let waits_for_disk = matches!(
+        syscall_number,
+        libc::SYS_fsync
+            | libc::SYS_fdatasync
+            | libc::SYS_pread64
+            | libc::SYS_preadv
+            | libc::SYS_preadv2
+    );
+    if waits_for_disk
+        && let Some(disk::DiskFault::Slow { extra_latency_ns }) =
+            borrow_world(|world| world.disks.faults.get(&world.current_machine()).copied())
+    {
+        pause(extra_latency_ns);
+    }
     Some(match syscall_number {
         libc::SYS_open => open(cwd_fd, arg0, arg1 as i32),
         libc::SYS_openat => open(fd, arg1, arg2 as i32),

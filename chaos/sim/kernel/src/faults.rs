@@ -39,6 +39,21 @@ pub fn set_link_cut(sender: MachineId, receiver: MachineId, is_cut: bool) {
     });
 }
 
+/// Blocks or unblocks the connections from `client` to one port of `server`, as a firewall does.
+pub fn set_port_blocked(client: MachineId, server: MachineId, port: u16, is_blocked: bool) {
+    with_world(|world| {
+        world.network.set_blocked(client, server, port, is_blocked);
+        if is_blocked {
+            world.start_probing_streams_between(client, server);
+        }
+    });
+}
+
+/// Makes a machine's links drop large segments but pass small ones, as a wrong MTU does.
+pub fn set_small_mtu(machine: MachineId, is_enabled: bool) {
+    with_world(|world| world.network.set_small_mtu(machine, is_enabled));
+}
+
 /// Adds latency, in nanoseconds, to all traffic to and from a machine.
 pub fn set_extra_latency(machine: MachineId, latency_ns: u64) {
     with_world(|world| world.network.set_extra_latency(machine, latency_ns));

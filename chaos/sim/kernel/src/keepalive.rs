@@ -37,7 +37,10 @@ impl World {
             return;
         };
         let (local_machine, peer_machine) = (stream.machine, stream.peer_machine);
-        if self.network.is_cut(local_machine, peer_machine)
+        let local_endpoint = (local_machine, stream.local_address.1);
+        let remote_endpoint = (peer_machine, stream.remote_address.1);
+        if self.network.is_blocked(local_endpoint, remote_endpoint)
+            || self.network.is_cut(local_machine, peer_machine)
             || self.network.is_cut(peer_machine, local_machine)
         {
             if now_ns - silent_since_ns < SILENT_PEER_TIMEOUT_NS {

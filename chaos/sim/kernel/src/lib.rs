@@ -149,6 +149,16 @@ pub fn finish() -> (Duration, u64, u64) {
     })
 }
 
+/// Starts keeping the lines of the servers' output that contain `text`.
+pub fn watch_output(text: &'static str) {
+    with_world(|world| world.trace.watched_text = Some(text));
+}
+
+/// Returns the lines that were kept since the last call.
+pub fn take_watched_output() -> Vec<String> {
+    with_world(|world| std::mem::take(&mut world.trace.watched_lines))
+}
+
 /// Adds a line to the system call trace, if tracing is enabled.
 pub fn trace_message(text: &str) {
     with_world(|world| {

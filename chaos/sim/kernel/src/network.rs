@@ -20,12 +20,20 @@ const LATENCY_SPIKE_RANGE_NS: (u64, u64) = (1_000_000, 20_000_000);
 const SEGMENTS_PER_LONG_DELAY: u64 = 30;
 const LONG_DELAY_RANGE_NS: (u64, u64) = (200_000_000, 8_000_000_000);
 
+/// Largest write that passes a link which drops large packets. A handshake fits, but a shard does
+/// not.
+const SMALL_SEGMENT_BYTES_MAX: usize = 4096;
+
 #[derive(Default)]
 pub struct Network {
     /// File id of the listening socket at each address.
     pub listener_ids_by_address: BTreeMap<SocketAddress, usize>,
     /// Cut links, as (sender, receiver).
     cut_links: BTreeSet<(MachineId, MachineId)>,
+    /// Firewall rules, as (client, server, port). Connections in the other direction still work.
+    blocked_ports: BTreeSet<(MachineId, MachineId, u16)>,
+    /// Machines whose links to other servers drop large segments.
+    machines_with_small_mtu: BTreeSet<MachineId>,
     /// Extra latency of segments to and from each machine, in nanoseconds.
     extra_latency_ns: BTreeMap<MachineId, u64>,
     /// Machines for which some segments arrive seconds late. Such a segment also holds up the later
@@ -109,6 +117,51 @@ impl Network {
 
     pub fn is_cut(&self, sender: MachineId, receiver: MachineId) -> bool {
         self.cut_links.contains(&(sender, receiver))
+    }
+
+    /// Whether a firewall drops the packets of the connection between these two endpoints, each a
+    /// machine and a port.
+    pub fn is_blocked(&self, first: (MachineId, u16), second: (MachineId, u16)) -> bool {
+        self.blocked_ports.contains(&(first.0, second.0, second.1))
+            || self.blocked_ports.contains(&(second.0, first.0, first.1))
+    }
+
+    pub fn set_blocked(
+        &mut self,
+        client: MachineId,
+        server: MachineId,
+        port: u16,
+        is_blocked: bool,
+    ) {
+        if is_blocked {
+            self.blocked_ports.insert((client, server, port))
+        } else {
+            self.blocked_ports.remove(&(client, server, port))
+        };
+    }
+
+    /// Whether a segment is too large for the link. Machine 0, which runs the clients, is exempt.
+    pub fn is_too_large(
+        &self,
+        sender: MachineId,
+        receiver: MachineId,
+        segment_bytes: usize,
+    ) -> bool {
+        let machines = [sender, receiver];
+        segment_bytes > SMALL_SEGMENT_BYTES_MAX
+            && sender != receiver
+            && !machines.contains(&0)
+            && machines
+                .iter()
+                .any(|machine| self.machines_with_small_mtu.contains(machine))
+    }
+
+    pub fn set_small_mtu(&mut self, machine: MachineId, is_enabled: bool) {
+        if is_enabled {
+            self.machines_with_small_mtu.insert(machine)
+        } else {
+            self.machines_with_small_mtu.remove(&machine)
+        };
     }
 
     /// Cuts or restores one direction of a link.

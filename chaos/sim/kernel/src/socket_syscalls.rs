@@ -204,6 +204,13 @@ fn append_output_to_trace(iovecs: &[(usize, usize)]) -> SyscallResult {
         for (address, length) in iovecs {
             let text = String::from_utf8_lossy(user::bytes(*address, *length));
             for line in text.lines() {
+                if world
+                    .trace
+                    .watched_text
+                    .is_some_and(|watched| line.contains(watched))
+                {
+                    world.trace.watched_lines.push(line.to_owned());
+                }
                 world
                     .trace
                     .log_line(now_ns, "output", format_args!("machine {machine}: {line}"));

@@ -336,7 +336,18 @@ impl World {
         };
         let (machine, peer_machine, peer_id) =
             (receiver.machine, receiver.peer_machine, receiver.peer_id);
-        if self.network.is_cut(peer_machine, machine) {
+        let next_segment_bytes = match receiver.incoming_segments.front() {
+            Some(Segment::Data(data)) => data.len(),
+            _ => 0,
+        };
+        let local_endpoint = (machine, receiver.local_address.1);
+        let remote_endpoint = (peer_machine, receiver.remote_address.1);
+        if self.network.is_cut(peer_machine, machine)
+            || self.network.is_blocked(local_endpoint, remote_endpoint)
+            || self
+                .network
+                .is_too_large(peer_machine, machine, next_segment_bytes)
+        {
             self.schedule(
                 now_ns + RETRANSMIT_INTERVAL_NS,
                 Event::SegmentArrival { stream_id },
@@ -485,6 +496,10 @@ impl World {
             (client_stream.local_address, client_stream.remote_address);
         if self.network.is_cut(client_machine, server_machine)
             || self.network.is_cut(server_machine, client_machine)
+            || self.network.is_blocked(
+                (client_machine, client_address.1),
+                (server_machine, server_address.1),
+            )
         {
             if retry_count < CONNECT_RETRIES_MAX {
                 self.schedule(

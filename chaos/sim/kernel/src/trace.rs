@@ -21,6 +21,9 @@ pub struct Trace {
     syscall_count: u64,
     log_buffer: Vec<u8>,
     is_log_enabled: bool,
+    /// Lines of the servers' output that contain this text are kept in `watched_lines`.
+    pub watched_text: Option<&'static str>,
+    pub watched_lines: Vec<String>,
 }
 
 impl Trace {
@@ -30,6 +33,8 @@ impl Trace {
             syscall_count: 0,
             log_buffer: Vec::with_capacity(BUFFER_BYTES),
             is_log_enabled,
+            watched_text: None,
+            watched_lines: Vec::new(),
         }
     }
 

@@ -115,7 +115,7 @@ pub struct Host {
     pub name: String,
     pub id: u32,
     address: String,
-    rack: Option<String>,
+    pub rack: Option<String>,
     replaced_host_id: Option<u32>,
     /// Host-specific options of each role that the host runs.
     role_options: BTreeMap<&'static str, Table>,
@@ -374,6 +374,9 @@ impl SharedConfig {
             "meta" => {
                 set_default("id", Value::Integer(host.id.into()));
                 set_default("listen", Value::String(self.replica_address(host)));
+                if let Some(rack) = &host.rack {
+                    set_default("rack", Value::String(rack.clone()));
+                }
                 let peers = self.replica_hosts().map(|peer| {
                     (
                         peer.replica_id().unwrap_or_default().to_string(),

@@ -312,6 +312,7 @@ impl ClusterLayout {
         MetaFile {
             cluster: self.cluster_section(),
             id: replica_id,
+            rack: None,
             listen: peers
                 .get(&replica_id)
                 .cloned()

@@ -218,6 +218,22 @@ async fn assert_reads_back(gateway: &Gateway, key: &str, data_key: &DataKey, bod
     );
 }
 
+/// Ciphertext is bound to its stripe, so it has to be encrypted again for the narrower stripes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stripe_that_is_too_wide_for_the_usable_nodes_is_rewritten() {
+    for size in [1000, 9 * MIB + 1] {
+        let mut cluster = Cluster::start(3, 1).await;
+        let gateway = cluster.start_gateway().await;
+        // The gateway learns of the full disk only from the first stripe.
+        super::spread::fill_disk(&cluster, 0);
+        let data_key = DataKey::random();
+        let body = pseudo_random_bytes(1, size);
+        store_encrypted(&gateway, "key", &data_key, std::slice::from_ref(&body)).await;
+        cluster.stop_node(1).await;
+        assert_reads_back(&gateway, "key", &data_key, &body).await;
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_sizes_and_boundary_ranges_read_back() {
     let mut cluster = Cluster::start(14, 1).await;

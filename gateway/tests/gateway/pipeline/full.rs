@@ -1,6 +1,6 @@
 //! Tests writes to a cluster with full disks. A shard whose disk is full goes to a substitute disk,
 //! so a stripe may span fewer nodes than usual. A PUT is rejected if its stripes would then not
-//! survive the loss of two nodes. That requirement drops to one node if many nodes are down.
+//! survive the loss of a node.
 
 use crate::support::harness::{Cluster, assert_reads_back, pseudo_random_bytes, put};
 use tenfour_gateway::Gateway;
@@ -65,7 +65,7 @@ async fn min_node_loss_tolerance(cluster: &Cluster) -> Option<usize> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn acknowledged_objects_survive_two_node_losses_despite_full_disks() {
+async fn puts_succeed_while_two_nodes_have_free_space() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.start_gateway_without_hedging().await;
     let mut stored_keys = Vec::new();
@@ -78,18 +78,25 @@ async fn acknowledged_objects_survive_two_node_losses_despite_full_disks() {
     );
     assert_eq!(min_node_loss_tolerance(&cluster).await, Some(2));
 
-    fill_disks(&cluster, 7..=7);
+    fill_disks(&cluster, 7..=11);
+    for _ in 0..4 {
+        let key = format!("object-{}", stored_keys.len());
+        let body = pseudo_random_bytes(stored_keys.len() as u64, 10 * MIB);
+        put(&gateway, &key, body).await.unwrap();
+        stored_keys.push(key);
+    }
+    fill_disks(&cluster, 12..=12);
     let error = store_until_substitutes_used(&cluster, &gateway, &mut stored_keys, 15)
         .await
-        .expect("a PUT should be rejected when only six nodes have free space");
+        .expect("a PUT should be rejected when only one node has free space");
     let error_message = error.to_string();
     assert!(matches!(error, WriteError::DisksFull(_)), "{error_message}");
     assert!(
-        error_message.contains("would not survive the loss of 2 nodes")
+        error_message.contains("would not survive the loss of a node")
             && error_message.contains("t7 of n7"),
         "{error_message}"
     );
-    assert!(!error_message.contains("t9 of n9"), "{error_message}");
+    assert!(!error_message.contains("t13 of n13"), "{error_message}");
     // Small objects and multi-stripe objects are rejected too.
     for size in [200_000, 25 * MIB] {
         let result = put(&gateway, "another", pseudo_random_bytes(1, size)).await;
@@ -98,14 +105,14 @@ async fn acknowledged_objects_survive_two_node_losses_despite_full_disks() {
             "{result:?}"
         );
     }
-    assert_eq!(min_node_loss_tolerance(&cluster).await, Some(2));
+    assert_eq!(min_node_loss_tolerance(&cluster).await, Some(1));
     for (seed, key) in (0..).zip(&stored_keys) {
         assert_reads_back(&gateway, key, &pseudo_random_bytes(seed, 10 * MIB)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn put_is_rejected_for_full_disks_but_not_for_down_nodes() {
+async fn down_nodes_and_full_disks_add_up() {
     let mut cluster = Cluster::start(14, 1).await;
     let gateway = cluster.start_gateway_without_hedging().await;
     for node_id in 5..14 {
@@ -125,9 +132,9 @@ async fn put_is_rejected_for_full_disks_but_not_for_down_nodes() {
             .is_none()
     );
     assert_eq!(min_node_loss_tolerance(&cluster).await, Some(1));
-    fill_disks(&cluster, 1..=1);
+    fill_disks(&cluster, 1..=3);
     let error = store_until_substitutes_used(&cluster, &gateway, &mut stored_keys, 15)
         .await
-        .expect("a PUT should be rejected when only three nodes have free space");
+        .expect("a PUT should be rejected when only one node has free space");
     assert!(error.to_string().contains("the loss of a node"), "{error}");
 }

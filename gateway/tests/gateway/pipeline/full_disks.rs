@@ -115,15 +115,24 @@ async fn stripes_on_one_host_survive_one_disk_loss_despite_full_disks() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stripes_on_four_hosts_survive_two_disk_losses_despite_full_disks() {
+async fn puts_on_four_hosts_are_rejected_only_when_three_are_full() {
     let cluster = Cluster::start_with_disks_each(4, 2).await;
-    assert_tolerance_kept_or_put_rejected(
-        cluster,
-        [0, 1],
-        Tolerance {
-            node_losses: 1,
-            disk_losses: 2,
-        },
-    )
-    .await;
+    let gateway = cluster.start_gateway_without_hedging().await;
+    let body = pseudo_random_bytes(1, OBJECT_BYTES);
+    for disk_id in [0, 1, 100, 101, 2] {
+        super::spread::fill_disk(&cluster, disk_id);
+        put(&gateway, &disk_id.to_string(), body.clone())
+            .await
+            .unwrap();
+    }
+    let cluster_map = cluster.push_latest_map_to_nodes().await;
+    for row in cluster.stripe_rows().await {
+        assert!(
+            cluster_map.stripe_tolerance(&row).unwrap().node_losses >= 1,
+            "{row:?}"
+        );
+    }
+    let error = fill_disk_and_store_objects(&cluster, &gateway, 102, &mut 0).await;
+    assert!(matches!(error, Some(WriteError::DisksFull(_))), "{error:?}");
+    assert_reads_back(&gateway, "2", &body).await;
 }

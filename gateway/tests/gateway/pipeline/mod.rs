@@ -13,4 +13,5 @@ mod rails;
 mod repack;
 mod shortened;
 mod small;
+mod spread;
 mod stale_map;

@@ -108,6 +108,11 @@ async fn small_clusters_serve_reads_and_writes_after_tolerated_node_losses() {
         for (key, body) in &objects {
             assert_reads_back(&gateway, key, body).await;
         }
+        // On one of three nodes, a new object would break the spread rule.
+        if node_losses == 2 {
+            assert!(put(&gateway, "new", vec![7]).await.is_err());
+            continue;
+        }
         for size in [1, 2 * MIB] {
             round_trip(&gateway, "new", 7, size).await;
         }

@@ -278,7 +278,14 @@ async fn packed_objects_use_little_disk_and_few_nodes() {
     timeout(max_wait, wait_for_stripe_count(1))
         .await
         .expect("only the last image's stripe should remain after the other images are deleted");
-    assert_eq!(total_live_bytes(&cluster).await, IMAGE_BYTES);
+    let wait_for_release = async {
+        while total_live_bytes(&cluster).await != IMAGE_BYTES {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    timeout(max_wait, wait_for_release)
+        .await
+        .expect("only the last image should remain in its stripe");
     assert_reads_back(&gateway, &last_image.0, &last_image.1).await;
     delete_object(&gateway, &last_image.0).await;
     timeout(max_wait, wait_for_stripe_count(0))

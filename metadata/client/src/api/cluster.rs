@@ -44,6 +44,7 @@ use crate::api::backup::{
 use crate::api::delta::Delta;
 use crate::api::index::{QuotaShare, SlotMove};
 use crate::api::level::LevelStatus;
+use crate::api::links::{LinkReport, LinkStatus, Reporter};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -83,7 +84,8 @@ pub enum ClusterCommand {
     },
     /// Sets a node's state, usually as decided by the failure detector.
     SetNodeState { node: NodeId, state: NodeState },
-    /// Takes a disk out of service permanently, after a failed flush or the loss of its directory.
+    /// Takes a disk out of service, after a failed flush or the loss of its directory. Only
+    /// `ReturnDisks` undoes this.
     PoisonDisk { disk: DiskId },
     /// Creates the placement groups and assigns their slots to the registered disks. Rejected if
     /// placement groups already exist.
@@ -313,6 +315,9 @@ pub enum ClusterCommand {
     /// Sets the number of node losses that stripes must survive. Small clusters achieve this by
     /// using stripes with fewer data shards.
     SetToleratedNodeLosses { node_losses: u8 },
+    /// Returns poisoned disks of a node to service, with the shards that they still hold. The caller
+    /// must ensure that the node has opened them again.
+    ReturnDisks { node: NodeId, disks: Vec<DiskId> },
 }
 
 /// The reply to a [`ClusterCommand`].
@@ -476,6 +481,11 @@ pub enum ClusterQuery {
         gateway: String,
         usage: HandleUsage,
     },
+    /// Reports a process's broken links and its clock. Like `ReportHandles`, this reads nothing.
+    ReportLinks {
+        reporter: Reporter,
+        report: LinkReport,
+    },
 }
 
 /// The response to a [`ClusterQuery`].
@@ -525,6 +535,11 @@ pub enum ClusterResponse {
     /// [`CONFIG_ENTRIES_LEVEL`](tenfour_types::level::CONFIG_ENTRIES_LEVEL) on.
     ConfigIsPaged,
     HandlesReported,
+    LinksReported {
+        /// How far the reporter's clock is ahead of the cluster's. `None` unless a majority of at
+        /// least three nodes agrees on the time.
+        clock_offset_ms: Option<i64>,
+    },
 }
 
 /// The operator's limits on placement group slot moves that are not caused by data loss.
@@ -583,6 +598,8 @@ pub struct ClusterStatus {
     /// Open object handles and their limits, by gateway name. Lists only gateways whose clients
     /// hold objects open.
     pub handles: BTreeMap<String, HandleUsage>,
+    /// Empty below feature level 5.
+    pub links: LinkStatus,
 }
 
 impl ClusterStatus {
@@ -611,7 +628,7 @@ pub struct Heartbeat {
     pub node: NodeId,
     /// Epoch of the node's map.
     pub epoch: Epoch,
-    /// Disks that the node has taken out of service permanently.
+    /// Disks that the node has taken out of service since it started.
     pub poisoned_disks: Vec<DiskId>,
     pub repair: RepairProgress,
     pub gc: GcProgress,

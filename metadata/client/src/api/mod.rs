@@ -12,6 +12,7 @@ mod delta;
 pub mod handles;
 pub mod index;
 pub mod level;
+pub mod links;
 mod memo;
 mod progress;
 

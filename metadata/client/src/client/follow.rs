@@ -66,13 +66,20 @@ pub(super) async fn poll_for_changes(weak_client: Weak<ClientInner>) {
             metadata.inner.config.load().version,
         );
         let links = metadata.inner.router.links();
-        let replica_link = links.get(next_replica_index % links.len().max(1)).cloned();
+        let responsive_links: Vec<_> = links.iter().filter(|link| !link.check_suspect()).collect();
+        let replica_link = match responsive_links.len() {
+            0 => links.get(next_replica_index % links.len().max(1)).cloned(),
+            count => Some(Arc::clone(responsive_links[next_replica_index % count])),
+        };
         next_replica_index = next_replica_index.wrapping_add(1);
         // Hold no strong reference while the poll waits, so that this task does not keep the client
         // alive.
         drop((metadata, links));
         let poll_result = match &replica_link {
-            Some(replica_link) => long_poll(replica_link, cached_versions).await,
+            Some(replica_link) => long_poll(replica_link, cached_versions).await.or_else(|| {
+                replica_link.mark_suspect();
+                None
+            }),
             None => None,
         };
         let Some(client_inner) = weak_client.upgrade() else {

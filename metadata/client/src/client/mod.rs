@@ -15,6 +15,7 @@ mod groups;
 mod join;
 mod lease;
 mod level;
+mod links;
 mod list;
 mod locations;
 mod members;

@@ -1,15 +1,19 @@
 //! Finds the leader of each metadata Raft group, and routes requests to it.
 //!
 //! The replica that last responded for a group is tried first. A follower redirects to the leader.
-//! A replica that is silent for [`ATTEMPT_TIMEOUT`] is skipped. Every retry of a command sends the
+//! A replica that is silent for [`attempt_timeout`] is skipped. Every retry of a command sends the
 //! same bytes, so that the service can recognize duplicates and apply the command only once.
+//!
+//! A replica that failed to respond is *suspect*, and gets no requests until it responds to a probe.
+//! If the leader is suspect, a follower that still hears from it relays the requests.
 //!
 //! A *link* is a connection to one replica that reconnects on demand. A *position* is an index into
 //! the router's list of links.
 
 use crate::client::{MetadataClientOptions, MetadataError};
 use crate::net::{
-    ATTEMPT_TIMEOUT, ExpectedPeer, Frame, FrameKind, Hello, Link, LinkError, LocalIdentity, Role,
+    Connection, ExpectedPeer, Frame, FrameKind, Hello, Link, LinkError, LocalIdentity, Role,
+    attempt_timeout,
 };
 use parking_lot::RwLock;
 use serde::Serialize;
@@ -19,17 +23,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 use tenfour_types::backoff::Backoff;
 use tenfour_types::bugs::{Bug, is_planted};
-use tenfour_types::{HostPort, MetaGroupId, Scaled};
+use tenfour_types::level::LINK_PROBES_LEVEL;
+use tenfour_types::{HostPort, Level, MetaGroupId, Scaled};
 
-/// Timeout of one attempt to send a command to group 0, which holds the cluster configuration. It
-/// is long, because such a command may wait until every other group has committed the change too.
-const CLUSTER_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
-/// Attempt timeout for membership changes, which wait for the new replica to catch up.
-const MEMBERS_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Attempt timeout for storage nodes' heartbeats. It is shorter than the heartbeat's overall
-/// timeout, so that other replicas can be tried if the leader fails. Otherwise the new leader might
-/// mark the node down before hearing from it.
-const HEARTBEAT_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(700);
 /// Minimum and maximum delay between passes over the replicas while there is no leader. The delay
 /// doubles after each pass. Jitter keeps all clients from retrying at the same moment.
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(100));
@@ -41,6 +37,7 @@ const LEARNED_ADDRESSES_MAX: usize = 16;
 const CONNECTED_ADDRESSES_MAX: usize = 128;
 /// Leaders are cached only for groups whose id is below this number.
 const CACHED_LEADERS_MAX: usize = 128;
+const NOT_RELAYED: usize = usize::MAX;
 
 pub(super) struct Router {
     identity: LocalIdentity,
@@ -54,6 +51,9 @@ pub(super) struct Router {
     eviction_cursor: AtomicUsize,
     /// For each group id, the index in `links` of the group's likely leader.
     leader_positions: Vec<AtomicUsize>,
+    /// For each group id, the index in `links` of a suspect leader, if the replica at
+    /// `leader_positions` relayed the last request to it. Otherwise `NOT_RELAYED`.
+    relayed_leader_positions: Vec<AtomicUsize>,
 }
 
 /// The result of sending a request to one replica.
@@ -62,6 +62,8 @@ enum AttemptOutcome {
     /// The request had no effect, because the replica is unreachable, overloaded or not the leader.
     /// Holds the likely leader's position in `links`, if known, and the reason for the failure.
     TryAnotherReplica(Option<usize>, String),
+    /// The request was not sent, because the replica is suspect.
+    Skipped(String),
     /// The request may have been applied.
     OutcomeUnknown,
     /// The peer has a different cluster id or cluster key.
@@ -89,6 +91,9 @@ impl Router {
             eviction_cursor: AtomicUsize::new(0),
             leader_positions: (0..CACHED_LEADERS_MAX)
                 .map(|_| AtomicUsize::new(0))
+                .collect(),
+            relayed_leader_positions: (0..CACHED_LEADERS_MAX)
+                .map(|_| AtomicUsize::new(NOT_RELAYED))
                 .collect(),
         }
     }
@@ -154,6 +159,12 @@ impl Router {
         // ignored.
         let mut failed_positions = Vec::new();
         let mut wrong_peer_count = 0;
+        let cached_relayed_leader = self.relayed_leader_positions.get(usize::from(group.0));
+        let mut relayed_leader = cached_relayed_leader
+            .map(|position| position.load(Ordering::Relaxed))
+            .filter(|position| *position != NOT_RELAYED && self.link_at(*position).check_suspect());
+        // Set after a redirect, which is followed even to a suspect replica.
+        let mut is_redirected = false;
         loop {
             let remaining_time = deadline.saturating_duration_since(Instant::now());
             if remaining_time.is_zero() {
@@ -163,18 +174,27 @@ impl Router {
                     MetadataError::Unavailable(failure_reason)
                 });
             }
-            match self
-                .send_to_replica(
-                    &self.link_at(position),
-                    kind,
-                    group,
-                    request,
-                    remaining_time,
-                )
-                .await
-            {
+            let link = self.link_at(position);
+            let outcome = if !std::mem::take(&mut is_redirected) && self.should_skip(&link) {
+                let reason = format!(
+                    "the metadata replica at {} is not responding",
+                    link.address()
+                );
+                Ok(AttemptOutcome::Skipped(reason))
+            } else {
+                let should_relay = relayed_leader.is_some();
+                self.send_to_replica(&link, kind, group, request, remaining_time, should_relay)
+                    .await
+            };
+            match outcome {
                 Ok(AttemptOutcome::Response(frame)) => {
                     self.set_leader_position(group, position);
+                    let new_position = relayed_leader.unwrap_or(NOT_RELAYED);
+                    if let Some(cached_position) = cached_relayed_leader
+                        && cached_position.load(Ordering::Relaxed) != new_position
+                    {
+                        cached_position.store(new_position, Ordering::Relaxed);
+                    }
                     // A command that got a reply was applied. If the reply cannot be decoded,
                     // report an unknown outcome, not a failure.
                     return frame.decode_extensible().ok_or(if is_command {
@@ -192,6 +212,21 @@ impl Router {
                         error
                     });
                 }
+                Ok(AttemptOutcome::TryAnotherReplica(Some(leader_position), _))
+                    if relayed_leader.is_none()
+                        && link
+                            .current_connection()
+                            .is_some_and(|connection| can_relay(&connection, kind))
+                        && self.link_at(leader_position).check_suspect() =>
+                {
+                    relayed_leader = Some(leader_position);
+                    continue;
+                }
+                Ok(AttemptOutcome::Skipped(reason)) => {
+                    if failure_reason.is_empty() {
+                        failure_reason = reason;
+                    }
+                }
                 Ok(AttemptOutcome::TryAnotherReplica(leader_hint, reason)) => {
                     failed_positions.push(position);
                     failure_reason = reason;
@@ -199,6 +234,7 @@ impl Router {
                         .filter(|hinted_position| !failed_positions.contains(hinted_position))
                     {
                         position = leader_position;
+                        is_redirected = true;
                         continue;
                     }
                 }
@@ -226,6 +262,11 @@ impl Router {
         }
     }
 
+    /// Whether the replica is suspect, and another one is not.
+    fn should_skip(&self, link: &Arc<Link>) -> bool {
+        link.check_suspect() && !self.links().iter().all(Link::check_suspect)
+    }
+
     /// Sends the request to one replica. `Err` means that the request must not be retried.
     async fn send_to_replica(
         &self,
@@ -234,35 +275,36 @@ impl Router {
         group: MetaGroupId,
         request: &impl Serialize,
         remaining_time: Duration,
+        should_relay: bool,
     ) -> Result<AttemptOutcome, MetadataError> {
-        let attempt_timeout = remaining_time.min(match kind {
-            FrameKind::ClusterCommand => CLUSTER_ATTEMPT_TIMEOUT.scaled(),
-            FrameKind::Members => MEMBERS_ATTEMPT_TIMEOUT.scaled(),
-            FrameKind::Heartbeat => HEARTBEAT_ATTEMPT_TIMEOUT.scaled(),
-            _ => ATTEMPT_TIMEOUT.scaled(),
-        });
+        let attempt_timeout = remaining_time.min(attempt_timeout(kind));
         let connection = match tokio::time::timeout(attempt_timeout, link.get_or_connect()).await {
             Ok(Ok(connection)) => connection,
             Ok(Err(error @ LinkError::WrongPeer(..))) => {
                 return Ok(AttemptOutcome::WrongPeer(error.to_string()));
             }
             Ok(Err(error)) => {
+                link.mark_suspect();
                 return Ok(AttemptOutcome::TryAnotherReplica(None, error.to_string()));
             }
             Err(_) => {
+                link.mark_suspect();
                 return Ok(AttemptOutcome::TryAnotherReplica(
                     None,
                     "timed out connecting to a metadata replica".to_owned(),
                 ));
             }
         };
+        let is_relayed = should_relay && can_relay(&connection, kind);
+        let frame_kind = if is_relayed { FrameKind::Relay } else { kind };
         let encode_request = |out: &mut Vec<u8>| {
+            out.extend(is_relayed.then_some(kind as u8));
             postcard::to_io(request, out)
                 .map(drop)
                 .map_err(|_| std::io::ErrorKind::InvalidInput.into())
         };
         let frame = match connection
-            .request_with_timeout(attempt_timeout, kind, group.0, encode_request)
+            .request_with_timeout(attempt_timeout, frame_kind, group.0, encode_request)
             .await
         {
             Ok(frame) => frame,
@@ -271,7 +313,10 @@ impl Router {
                     LinkError::TooLargeOrTooManyInFlight.to_string(),
                 ));
             }
-            Err(LinkError::ConnectionLost) => return Ok(AttemptOutcome::OutcomeUnknown),
+            Err(LinkError::ConnectionLost) => {
+                link.mark_suspect();
+                return Ok(AttemptOutcome::OutcomeUnknown);
+            }
             Err(error) => return Ok(AttemptOutcome::TryAnotherReplica(None, error.to_string())),
         };
         Ok(match frame.kind {
@@ -414,6 +459,14 @@ impl Router {
             cached_position.store(position, Ordering::Relaxed);
         }
     }
+}
+
+/// Whether the connected replica can relay this kind of request. The leader sees the relay's feature
+/// level in place of this process's, so the two must be equal.
+fn can_relay(connection: &Connection, kind: FrameKind) -> bool {
+    kind.can_be_relayed()
+        && connection.max_feature_level >= LINK_PROBES_LEVEL
+        && connection.max_feature_level == Level::process_max()
 }
 
 #[cfg(test)]

@@ -77,6 +77,14 @@ pub enum FrameKind {
     Join = 27,
     /// Requests a group's members, as confirmed by a majority. Requires feature level 3.
     ConfirmMembers = 28,
+    /// Between replicas: asks whether the sender would get a vote. Requires feature level 5.
+    PreVote = 29,
+    /// Tests a link; the body is padding. The response is a `ReplicaReport`. Requires feature level
+    /// 5.
+    Probe = 30,
+    /// A request for a group's leader, which a follower passes on. The body is the request's kind
+    /// (1 byte), and then its body. Requires feature level 5.
+    Relay = 31,
     /// A successful response, whose body depends on the request.
     Success = 64,
     /// This replica does not lead the group; the request had no effect.
@@ -91,7 +99,7 @@ pub enum FrameKind {
 
 impl FrameKind {
     pub(crate) fn from_byte(byte: u8) -> Option<Self> {
-        const ALL_KINDS: [FrameKind; 27] = [
+        const ALL_KINDS: [FrameKind; 30] = [
             FrameKind::Append,
             FrameKind::Vote,
             FrameKind::SnapshotBegin,
@@ -114,6 +122,9 @@ impl FrameKind {
             FrameKind::Export,
             FrameKind::Join,
             FrameKind::ConfirmMembers,
+            FrameKind::PreVote,
+            FrameKind::Probe,
+            FrameKind::Relay,
             FrameKind::Success,
             FrameKind::NotLeader,
             FrameKind::OutcomeUnknown,
@@ -121,6 +132,18 @@ impl FrameKind {
             FrameKind::Busy,
         ];
         ALL_KINDS.into_iter().find(|kind| *kind as u8 == byte)
+    }
+
+    /// Whether a follower may pass this kind of request on to the leader.
+    pub fn can_be_relayed(self) -> bool {
+        matches!(
+            self,
+            Self::Commit
+                | Self::Query
+                | Self::ClusterCommand
+                | Self::ClusterQuery
+                | Self::Heartbeat
+        )
     }
 }
 
@@ -175,6 +198,26 @@ impl Frame {
             (request_id, kind, group_id),
             write_body,
         )
+    }
+
+    /// Appends this response to `out`, as the response to the relayed request `request_id`.
+    pub fn write_relayed(&self, out: &mut Vec<u8>, request_id: u64) -> io::Result<()> {
+        let header = (request_id, self.kind, self.group_id);
+        Self::write_with_limit(RESPONSE_BYTES_MAX, out, header, |out| {
+            out.extend_from_slice(&self.body);
+            Ok(())
+        })
+    }
+
+    /// Returns the request inside a `Relay` frame, or `None` if it cannot be relayed.
+    pub fn relayed_request(&self) -> Option<Self> {
+        let kind =
+            FrameKind::from_byte(*self.body.first()?).filter(|kind| kind.can_be_relayed())?;
+        Some(Self {
+            kind,
+            body: self.body.slice(1..),
+            ..*self
+        })
     }
 
     fn write_with_limit(

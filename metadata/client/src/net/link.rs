@@ -7,14 +7,18 @@
 //! If several requests are abandoned while nothing is received, the connection is closed. Otherwise
 //! a peer that died without closing its socket would block later requests.
 
-use crate::net::{ConnectionKeys, Frame, FrameKind, FrameReader, Hello, Outbox, Role};
+use crate::net::{
+    ATTEMPT_TIMEOUT, ConnectionKeys, Frame, FrameKind, FrameReader, Hello, Outbox, Role,
+};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::io;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 use tenfour_rdma::{ClusterKey, EncryptionOffer, configure_socket, connect_stream, handshake};
+use tenfour_types::level::LINK_PROBES_LEVEL;
+use tenfour_types::limits::PROBE_PADDING_BYTES;
 use tenfour_types::{HostPort, Level, LogLimiter, Scaled, WireEncryption};
 use thiserror::Error;
 use tokio::net::TcpStream;
@@ -114,6 +118,9 @@ pub struct Link {
     cached_connection: Mutex<Option<Arc<Connection>>>,
     /// The lock is held while connecting, so that only one caller connects at a time.
     connect_failures: tokio::sync::Mutex<ConnectFailures>,
+    is_suspect: AtomicBool,
+    /// Set while a probe of the suspect replica is in flight.
+    is_probing: AtomicBool,
 }
 
 /// Failed connection attempts since the last success.
@@ -164,11 +171,47 @@ impl Link {
             expected_peer,
             cached_connection: Mutex::new(None),
             connect_failures: tokio::sync::Mutex::default(),
+            is_suspect: AtomicBool::new(false),
+            is_probing: AtomicBool::new(false),
         }
     }
 
     pub fn address(&self) -> &HostPort {
         &self.address
+    }
+
+    /// Records that a request got no response.
+    pub fn mark_suspect(&self) {
+        self.is_suspect.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether the replica has not responded to a probe since `mark_suspect`. If so, starts the next
+    /// probe in the background, so that no request has to wait for a replica that is cut off.
+    pub fn check_suspect(self: &Arc<Self>) -> bool {
+        let is_suspect = self.is_suspect.load(Ordering::Relaxed);
+        if is_suspect && !self.is_probing.swap(true, Ordering::Relaxed) {
+            let link = Arc::clone(self);
+            tokio::spawn(async move {
+                if link.probe().await.is_ok() {
+                    link.is_suspect.store(false, Ordering::Relaxed);
+                } else {
+                    tokio::time::sleep(RECONNECT_DELAY.scaled()).await;
+                }
+                link.is_probing.store(false, Ordering::Relaxed);
+            });
+        }
+        is_suspect
+    }
+
+    async fn probe(&self) -> Result<Frame, LinkError> {
+        let connection = self.get_or_connect().await?;
+        let timeout = ATTEMPT_TIMEOUT.scaled();
+        if connection.max_feature_level.min(Level::process_max()) < LINK_PROBES_LEVEL {
+            return connection
+                .request_with_timeout(timeout, FrameKind::Status, 0, |_| Ok(()))
+                .await;
+        }
+        connection.probe(timeout, PROBE_PADDING_BYTES).await
     }
 
     /// Returns the open connection, if there is one.
@@ -403,6 +446,15 @@ impl Connection {
         }
         self.outbox.schedule_flush();
         Ok(request)
+    }
+
+    /// Sends a [`FrameKind::Probe`].
+    pub async fn probe(&self, timeout: Duration, padding_bytes: usize) -> Result<Frame, LinkError> {
+        self.request_with_timeout(timeout, FrameKind::Probe, 0, |out| {
+            out.resize(out.len() + padding_bytes, 0);
+            Ok(())
+        })
+        .await
     }
 
     /// Calls [`Connection::request`] and waits up to `timeout` for the response.

@@ -34,6 +34,27 @@ pub use requests::{
 pub use token::{JoinToken, ParseTokenError};
 
 use std::time::Duration;
+use tenfour_types::Scaled;
 
 /// How long to wait for one replica before trying another.
 pub const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout of one attempt to send a command to group 0, which holds the cluster configuration. It
+/// is long, because such a command may wait until every other group has committed the change too.
+const CLUSTER_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
+/// Attempt timeout for membership changes, which wait for the new replica to catch up.
+const MEMBERS_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Attempt timeout for storage nodes' heartbeats. It is shorter than the heartbeat's overall
+/// timeout, so that other replicas can be tried if the leader fails. Otherwise the new leader might
+/// mark the node down before hearing from it.
+const HEARTBEAT_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(700);
+
+/// Returns how long to wait for one replica's response to a request of this kind.
+pub fn attempt_timeout(kind: FrameKind) -> Duration {
+    let timeout = match kind {
+        FrameKind::ClusterCommand => CLUSTER_ATTEMPT_TIMEOUT,
+        FrameKind::Members => MEMBERS_ATTEMPT_TIMEOUT,
+        FrameKind::Heartbeat => HEARTBEAT_ATTEMPT_TIMEOUT,
+        _ => ATTEMPT_TIMEOUT,
+    };
+    timeout.scaled()
+}

@@ -103,6 +103,8 @@ pub(crate) struct GroupLiveness {
     election_delay: Duration,
     /// When this follower last heard from its leader.
     last_heartbeat_at: Mutex<Option<Instant>>,
+    /// When this follower last accepted an AppendEntries.
+    last_append_at: Mutex<Option<Instant>>,
     /// Set while this replica is the leader.
     follower_acks: Mutex<Option<FollowerAcks>>,
     /// The replicas that confirmed this replica's leadership in the most recent ReadIndex round.
@@ -142,6 +144,7 @@ impl GroupLiveness {
             leader_lease_duration,
             election_delay,
             last_heartbeat_at,
+            last_append_at: Mutex::default(),
             follower_acks,
             last_read_index_quorum: Mutex::default(),
         });
@@ -167,6 +170,19 @@ impl GroupLiveness {
             .lock()
             .filter(|_| has_leader)
             .map(|heartbeat_at| heartbeat_at.elapsed())
+    }
+
+    pub(crate) fn record_append(&self) {
+        *self.last_append_at.lock() = Some(Instant::now());
+    }
+
+    /// Whether this follower has heard from a leader within `leader_lease_duration`.
+    pub(crate) fn has_live_leader(&self) -> bool {
+        let time_since_append = self.last_append_at.lock().map(|at| at.elapsed());
+        [self.time_since_leader_heartbeat(), time_since_append]
+            .into_iter()
+            .flatten()
+            .any(|silence| silence <= self.leader_lease_duration)
     }
 
     /// Whether a follower should campaign if it has not heard from its leader for this long.
@@ -275,7 +291,7 @@ impl GroupLiveness {
             // so that it sends no heartbeats and starts no election.
             self.raft.runtime_config().tick(false);
         }
-        if self.is_stalled() {
+        if self.is_stalled() || self.network.is_yielding() {
             return None;
         }
         let metrics = self.raft.server_metrics().borrow().clone();
@@ -371,7 +387,7 @@ fn has_stable_membership(membership: &Membership<u64, Replica>, leader_id: u64) 
 
 /// Whether a majority of the voters has acknowledged. A joint configuration needs a majority of
 /// each voter set.
-fn has_majority(
+pub(in crate::raft) fn has_majority(
     membership: &Membership<u64, Replica>,
     has_acknowledged: impl Fn(&u64) -> bool,
 ) -> bool {

@@ -8,6 +8,9 @@
 //! 2. *Down*: the node gets no requests, but keeps its shards.
 //! 3. *Out*: its shards are rebuilt elsewhere. Only an operator can bring it back.
 //!
+//! A node that sends heartbeats but is *isolated*, because gateways cannot reach it, is marked down
+//! at once, and out after the same time as a silent one.
+//!
 //! Node states are only placement hints. Safety never depends on them.
 //!
 //! Heartbeats are kept in memory, and only state changes are written to the Raft log. A new leader
@@ -30,7 +33,7 @@
 //! commits under that lease are rejected, and it then acquires a new lease.
 
 use crate::server::ReplicaCore;
-use crate::server::cluster::LastHeartbeat;
+use crate::server::cluster::{LastHeartbeat, LinkMonitor};
 use bytes::Bytes;
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, HashSet};
@@ -72,6 +75,7 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
             elected_at = None;
             core.cluster_state.node_heartbeats.lock().clear();
             core.cluster_state.lease_heartbeats.lock().clear();
+            *core.cluster_state.link_monitor.lock() = LinkMonitor::default();
             continue;
         }
         let leadership_started_at = *elected_at.get_or_insert_with(Instant::now);
@@ -80,15 +84,30 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
         };
         let mut commands = {
             let node_heartbeats = core.cluster_state.node_heartbeats.lock();
-            plan_node_and_disk_changes(
+            let observations = HeartbeatObservations {
+                heartbeats: &node_heartbeats,
+                leadership_started_at,
+                now: Instant::now(),
+            };
+            let timeouts = core.heartbeat_timeouts;
+            let mut link_monitor = core.cluster_state.link_monitor.lock();
+            link_monitor.update(
+                &node_heartbeats,
+                timeouts.down_timeout / 2,
+                observations.now,
+            );
+            let isolated_since = link_monitor.isolated_since();
+            let mut commands = plan_node_and_disk_changes(&view.map, &observations, timeouts);
+            commands.retain(|command| {
+                !matches!(command, ClusterCommand::SetNodeState { node, .. } if isolated_since.contains_key(node))
+            });
+            commands.extend(plan_isolated_nodes(
                 &view.map,
-                &HeartbeatObservations {
-                    heartbeats: &node_heartbeats,
-                    leadership_started_at,
-                    now: Instant::now(),
-                },
-                core.heartbeat_timeouts,
-            )
+                &observations,
+                isolated_since,
+                timeouts,
+            ));
+            commands
         };
         // At the first feature level, gateways send no heartbeats, so leases must not expire.
         let lease_timeout = core
@@ -191,6 +210,30 @@ fn plan_node_and_disk_changes(
             .extend(poisoned_disks.map(|&disk_id| ClusterCommand::PoisonDisk { disk: disk_id }));
     }
     commands
+}
+
+fn plan_isolated_nodes(
+    map: &ClusterMap,
+    observations: &HeartbeatObservations<'_>,
+    isolated_since: &BTreeMap<NodeId, Instant>,
+    timeouts: HeartbeatTimeouts,
+) -> Vec<ClusterCommand> {
+    let plan_node = |(&node, &since): (&NodeId, &Instant)| {
+        let is_past_out_timeout = timeouts
+            .out_timeout
+            .is_some_and(|timeout| observations.time_since(Some(since)) > timeout);
+        let state = match map.nodes.get(&node)?.state {
+            NodeState::Up => NodeState::Down,
+            NodeState::Down
+                if is_past_out_timeout && can_rebuild_all_shards(map, observations.heartbeats) =>
+            {
+                NodeState::Out
+            }
+            _ => return None,
+        };
+        Some(ClusterCommand::SetNodeState { node, state })
+    };
+    isolated_since.iter().filter_map(plan_node).collect()
 }
 
 /// Runs one detector pass on the given heartbeats and times, for benchmarks.

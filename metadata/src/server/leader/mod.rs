@@ -1,6 +1,7 @@
 //! Background tasks that run on the leaders of the metadata Raft groups:
 //!
 //! - `detector` detects failed nodes, disks and gateways.
+//! - `links` evaluates reports of broken links and wrong clocks.
 //! - `balancer` balances shards across disks.
 //! - `fences` forwards cluster configuration changes to the other groups.
 //! - `backfill` fills in derived data that older releases did not write.

@@ -11,6 +11,7 @@ pub(super) mod joining;
 mod members;
 pub(super) mod peers;
 mod quota;
+mod relay;
 mod request;
 
 use crate::raft::{CommandReply, GroupHeartbeat, ReadQuery, ReadReplyTo, ReplyTo, RequestError};
@@ -23,9 +24,7 @@ use parking_lot::Mutex;
 use request::InboundRequest;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tenfour_metadata_client::api::cluster::{
-    GcProgress, Heartbeat, HeartbeatResponse, RepairProgress, ScrubProgress,
-};
+use tenfour_metadata_client::api::cluster::{Heartbeat, HeartbeatResponse};
 use tenfour_metadata_client::api::{
     AtLevel, ClusterCommand, ClusterEnvelope, ClusterQuery, ClusterRejection, ClusterReply,
     IndexQuery,
@@ -266,6 +265,7 @@ impl InboundConnection {
             },
             FrameKind::Append
             | FrameKind::Vote
+            | FrameKind::PreVote
             | FrameKind::SnapshotBegin
             | FrameKind::SnapshotChunk
             | FrameKind::SnapshotResume
@@ -280,6 +280,16 @@ impl InboundConnection {
                     |request| async move { peers::handle_initialize_request(&request).await },
                 );
             }
+            FrameKind::Probe => {
+                let report = self.core.peer_links.reachability.own_report();
+                self.outbox.enqueue(|out| Frame::write(out, request_id, FrameKind::Success, group_id, &report));
+                self.outbox.schedule_flush();
+            }
+            FrameKind::Relay => match frame.relayed_request() {
+                Some(request) if self.core.is_leader(group_id) => self.dispatch_request(request),
+                Some(request) => self.spawn_handler(request, relay::relay_to_leader),
+                None => self.reject(request_id, group_id, "this kind of request cannot be relayed"),
+            },
             FrameKind::Identify => {
                 self.spawn_handler(frame, |request| async move {
                     request.respond(&greeting::local_greeting(&request.core));
@@ -511,19 +521,9 @@ fn reset_heartbeat_timer(core: &ReplicaCore, node: Option<NodeId>) {
         && core.is_leader(0)
     {
         let (now, mut heartbeats) = (Instant::now(), core.cluster_state.node_heartbeats.lock());
-        let empty_heartbeat = || LastHeartbeat {
-            received_at: now,
-            last_serving_at: None,
-            poisoned_disks: Vec::new(),
-            repair: RepairProgress::default(),
-            gc: GcProgress::default(),
-            scrub: ScrubProgress::default(),
-            disk_statuses: Vec::new(),
-            offline_disks: Vec::new(),
-            disk_metrics: Vec::new(),
-            clock_reading: None,
-        };
-        let last_heartbeat = heartbeats.entry(node).or_insert_with(empty_heartbeat);
+        let last_heartbeat = heartbeats
+            .entry(node)
+            .or_insert_with(|| LastHeartbeat::without_details(now));
         (last_heartbeat.received_at, last_heartbeat.last_serving_at) = (now, Some(now));
     }
 }

@@ -132,7 +132,7 @@ pub(in crate::server) async fn serve_peer_request(request: &InboundRequest) {
         return request.reject("this replica is leaving the metadata group");
     }
     match request.frame.kind {
-        FrameKind::Vote if !group.may_vote() => {
+        FrameKind::Vote | FrameKind::PreVote if !group.may_vote() => {
             request.reject(
                 "this replica rejoined the metadata group and cannot vote until it has caught up",
             );
@@ -143,6 +143,10 @@ pub(in crate::server) async fn serve_peer_request(request: &InboundRequest) {
                 Err(error) => request.reject(error.to_string()),
             },
             None => request.reject("failed to decode the Raft log entries"),
+        },
+        FrameKind::PreVote => match request.frame.decode() {
+            Some(last_log_id) => request.respond(&group.grants_pre_vote(last_log_id)),
+            None => request.reject("failed to decode the pre-vote request"),
         },
         FrameKind::Vote => match request.frame.decode::<VoteRequest<u64>>() {
             Some(vote_request) => match group.handle_vote_request(vote_request).await {

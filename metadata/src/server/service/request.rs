@@ -32,6 +32,13 @@ impl InboundRequest {
         self.outbox.schedule_flush();
     }
 
+    /// Responds with another replica's response.
+    pub(super) fn respond_with_frame(&self, response: &Frame) {
+        self.outbox
+            .enqueue(|out| response.write_relayed(out, self.frame.request_id));
+        self.outbox.schedule_flush();
+    }
+
     pub(super) fn respond_with_error(&self, error: &RequestError) {
         self.outbox
             .enqueue(|out| error.write_frame(out, self.frame.request_id, self.frame.group_id));

@@ -127,6 +127,7 @@ async fn try_start_replica(
         };
         let dir = config.dir.clone();
         tokio::task::spawn_blocking(move || {
+            super::disk_reserve::release_if_exhausted(&dir);
             ReplicaDirectory::open(&dir, expected_identity, &tolerated_damaged_group_ids)
         })
         .await
@@ -176,6 +177,8 @@ async fn try_start_replica(
     let peer_links = Arc::new(PeerLinks::new(link_identity.clone(), other_addresses_by_id));
     let cluster_state = Arc::new(ClusterGroupState::new(
         cluster_state_machine,
+        config.id,
+        Arc::clone(&peer_links.reachability),
         config.node_suspect_after.scaled(),
         config.node_out_after.map(Scaled::scaled),
     ));
@@ -269,6 +272,11 @@ async fn try_start_replica(
             config.dir.clone(),
         )),
     ));
+    core.peer_links.reachability.set_rack(config.rack.clone());
+    let probe_task = super::peer_probes::probe_peers(Arc::clone(&core));
+    tasks.spawn(with_panic_guard("peer probes", Box::pin(probe_task)));
+    let disk_task = super::disk_reserve::monitor_disk_space(Arc::clone(&core), config.dir.clone());
+    tasks.spawn(with_panic_guard("disk space monitor", Box::pin(disk_task)));
     let heartbeat_task = run_combined_heartbeats(Arc::clone(&core.peer_links), config.timing);
     tasks.spawn(with_panic_guard("heartbeats", Box::pin(heartbeat_task)));
     tasks.spawn(with_panic_guard(

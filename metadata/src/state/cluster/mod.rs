@@ -234,6 +234,7 @@ impl<'a> ClusterTxn<'a> {
                 nodes::set_node_state(self, *node, *state)
             }
             ClusterCommand::PoisonDisk { disk } => nodes::poison_disk(self, *disk),
+            ClusterCommand::ReturnDisks { node, disks } => nodes::return_disks(self, *node, disks),
             ClusterCommand::BuildPlacementGroups { count } => {
                 map::create_placement_groups(self, *count)
             }

@@ -10,7 +10,7 @@ use tenfour_types::{DiskId, NodeId};
 /// Registers a node and its disks.
 ///
 /// A node that is marked out stays out until an operator brings it back. A poisoned (failed) disk
-/// stays poisoned permanently, but the node's other disks are still registered.
+/// stays poisoned until then too, but the node's other disks are still registered.
 ///
 /// Once the cluster has placement groups, a new disk starts as `DiskState::Held`. It is assigned no
 /// shards until it is admitted. A disk that replaces a lost disk does not wait for admission.
@@ -118,6 +118,43 @@ pub(super) fn poison_disk(
         return Ok(Err(ClusterRejection::UnknownOrForeignDisk(disk_id)));
     };
     disk.state = DiskState::Poisoned;
+    map.groups = replan_placement_groups(txn, &map, true)?;
+    publish_map(txn, &old_map, map)
+}
+
+/// Returns poisoned disks to service. Slots that are still moving off them move back.
+pub(super) fn return_disks(
+    txn: &mut ClusterTxn<'_>,
+    node_id: NodeId,
+    disk_ids: &[DiskId],
+) -> Result<ClusterReply, TableError> {
+    let old_map = load(txn.table)?;
+    let mut map = old_map.clone();
+    // Like a replacement disk, a returned one follows a node that is draining or not yet admitted.
+    let state = old_map
+        .disks
+        .values()
+        .filter(|disk| disk.node == node_id)
+        .map(|disk| disk.state)
+        .find(|state| matches!(state, DiskState::Draining | DiskState::Held))
+        .unwrap_or(DiskState::Up);
+    for disk_id in disk_ids {
+        let Some(disk) = map
+            .disks
+            .get_mut(disk_id)
+            .filter(|disk| disk.node == node_id)
+        else {
+            return Ok(Err(ClusterRejection::UnknownOrForeignDisk(*disk_id)));
+        };
+        if disk.state == DiskState::Poisoned {
+            disk.state = state;
+        }
+    }
+    if state == DiskState::Up {
+        growth::allow_commits_to_nodes(txn, &old_map, &[node_id])?;
+    }
+    map.groups = move_slots_back_to_node(&map, node_id);
+    // Slots stay on a lost disk while no other disk can take them.
     map.groups = replan_placement_groups(txn, &map, true)?;
     publish_map(txn, &old_map, map)
 }

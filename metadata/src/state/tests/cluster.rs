@@ -644,7 +644,7 @@ fn node_and_disk_changes_create_map_epochs_and_fences_carry_slot_moves() {
         move_count >= 64,
         "expected at least 64 slot moves in the fences, found {move_count}"
     );
-    // A poisoned disk is never used again. If its node still lists it when registering, the node
+    // A poisoned disk is not used again by itself. If its node lists it when registering, the node
     // rejoins with only its other disks. The new disk 16 gets no slots until an operator admits it.
     group_0.run(set_state_command(2, NodeState::Down)).unwrap();
     group_0.register_node(2, &[2, 16]).unwrap();
@@ -663,6 +663,16 @@ fn node_and_disk_changes_create_map_epochs_and_fences_carry_slot_moves() {
         Err(ClusterRejection::UnknownOrForeignDisk(DiskId(2))),
         "registering another node's disk should be rejected"
     );
+    let return_disk_2 = |node| ClusterCommand::ReturnDisks {
+        node: NodeId(node),
+        disks: vec![DiskId(2)],
+    };
+    assert_eq!(
+        group_0.run(return_disk_2(3)),
+        Err(ClusterRejection::UnknownOrForeignDisk(DiskId(2)))
+    );
+    group_0.run(return_disk_2(2)).unwrap();
+    assert!(!cluster_map(&group_0.table).unwrap().is_lost(DiskId(2)));
     group_0.deliver_pending_fences(GROUP, &mut replica);
 
     // A node that was marked out stays out when it registers again.

@@ -95,9 +95,11 @@ pub enum NodeCommand {
         #[arg(long)]
         wait: bool,
     },
-    /// Return a node to service after an outage so long that the cluster started rebuilding its
-    /// shards elsewhere. The node's disks must be intact. Start the node after running this
-    /// command.
+    /// Return a node or its disks to service. The disks must be intact.
+    ///
+    /// After an outage so long that the node was taken out, run this command and then start the
+    /// node. After a disk failed temporarily, for example by turning read-only, mount it again,
+    /// restart its node, and then run this command.
     Return {
         /// Node id.
         #[arg(value_parser = parse_node_id)]
