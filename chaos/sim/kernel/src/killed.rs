@@ -8,6 +8,8 @@
 //! A killed thread therefore keeps running until it makes a system call that sled never makes,
 //! which shows that it has left sled. Meanwhile it cannot affect the simulation, because it belongs
 //! to no machine and its descriptors are closed.
+//!
+//! For the same reason, a thread of a frozen machine is suspended only at such a system call.
 
 use super::threads;
 use super::world::{MachineId, borrow_world};
@@ -36,7 +38,7 @@ pub fn park_if_killed_outside_sled(syscall_number: libc::c_long, arguments: [usi
 ///
 /// At these points, sled never waits on a futex with a timeout, so this function returns false for
 /// a timed wait.
-fn may_come_from_sled(
+pub fn may_come_from_sled(
     syscall_number: libc::c_long,
     [_, futex_op, _, timeout_address, ..]: [usize; 6],
 ) -> bool {

@@ -55,6 +55,7 @@ pub fn handle_syscall(syscall_number: usize, arguments: [usize; 6]) -> SyscallRe
         }
         _ => {}
     }
+    threads::suspend_if_frozen(killed::may_come_from_sled(syscall_number, arguments));
     threads::advance_time_maybe_preempt();
     killed::park_if_killed_outside_sled(syscall_number, arguments);
     let result = dispatch_syscall(syscall_number, arguments);

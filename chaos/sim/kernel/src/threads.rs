@@ -45,6 +45,8 @@ struct SimulatedThread {
     /// The thread's id in the real kernel. Set when the thread first runs.
     host_tid: i32,
     spin_detector: SpinDetector,
+    /// If set, the thread keeps running while its machine is frozen (see the `killed` module).
+    may_be_in_sled: bool,
 }
 
 pub struct Scheduler {
@@ -103,6 +105,7 @@ impl Scheduler {
             turn_futex,
             host_tid,
             spin_detector: SpinDetector::default(),
+            may_be_in_sled: false,
         });
         turn_futex
     }
@@ -245,13 +248,12 @@ impl World {
             if !self.scheduler.run_queue.is_empty() {
                 let index = self.rng.below(self.scheduler.run_queue.len() as u64) as usize;
                 let thread_id = self.scheduler.run_queue.swap_remove(index);
-                match self
-                    .scheduler
-                    .frozen_machines
-                    .get_mut(&self.scheduler.threads_by_id[thread_id].machine)
-                {
-                    Some(suspended_thread_ids) => suspended_thread_ids.push(thread_id),
-                    None => return thread_id,
+                let thread = &self.scheduler.threads_by_id[thread_id];
+                match self.scheduler.frozen_machines.get_mut(&thread.machine) {
+                    Some(suspended_thread_ids) if !thread.may_be_in_sled => {
+                        suspended_thread_ids.push(thread_id);
+                    }
+                    _ => return thread_id,
                 }
                 continue;
             }
@@ -357,6 +359,20 @@ pub fn advance_time_maybe_preempt() {
         world.rng.once_in(SYSCALLS_PER_PREEMPTION)
     });
     if is_preempted {
+        requeue_and_switch();
+    }
+}
+
+/// Records whether the current thread may be inside sled. If it is not, and its machine is frozen,
+/// waits until the machine is resumed.
+pub fn suspend_if_frozen(may_be_in_sled: bool) {
+    let is_frozen = borrow_world(|world| {
+        let scheduler = &mut world.scheduler;
+        let thread = &mut scheduler.threads_by_id[scheduler.current_thread_id];
+        thread.may_be_in_sled = may_be_in_sled;
+        scheduler.frozen_machines.contains_key(&thread.machine)
+    });
+    if is_frozen && !may_be_in_sled {
         requeue_and_switch();
     }
 }
