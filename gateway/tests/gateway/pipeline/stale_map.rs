@@ -10,10 +10,11 @@ use tenfour_placement::NodeState;
 use tenfour_types::{Epoch, NodeId};
 
 /// Marks a node out and then up again. Each change reassigns slots, and so creates a new cluster
-/// map. Repeats until `gateway`'s cached map is older than the latest one.
-async fn make_map_stale(cluster: &Cluster, gateway: &Gateway) {
+/// map. Repeats until `gateway`'s cached map is older than the latest one, and returns
+/// whether that happened.
+async fn make_map_stale(cluster: &Cluster, gateway: &Gateway) -> bool {
     let mut latest_epoch = Epoch(0);
-    for _ in 0..20 {
+    for _ in 0..5 {
         for state in [NodeState::Out, NodeState::Up] {
             cluster
                 .run_cluster_command(ClusterCommand::SetNodeState {
@@ -27,10 +28,10 @@ async fn make_map_stale(cluster: &Cluster, gateway: &Gateway) {
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
         if gateway.metadata().map().epoch < latest_epoch {
-            return;
+            return true;
         }
     }
-    panic!("the gateway's map never became stale");
+    false
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -39,24 +40,26 @@ async fn stale_map_is_refreshed_transparently() {
     // Add a metadata replica that never responds. While the gateway waits for a map update from
     // that replica, it misses the updates from the real replica.
     let silent_replica = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let mut config = cluster.gateway_config();
-    config
-        .metadata_peers
-        .push(silent_replica.local_addr().unwrap().into());
-    let (fresh_gateway, stale_gateway) = (
-        cluster.start_gateway().await,
-        cluster.start_gateway_with(config).await,
-    );
-    let stale_map_rejection_count = || {
-        stale_gateway
-            .counters()
-            .stale_map_rejections
-            .load(Ordering::Relaxed)
+    let start_stale_gateway = async || {
+        let mut config = cluster.gateway_config();
+        let silent_address = silent_replica.local_addr().unwrap();
+        config.metadata_peers.push(silent_address.into());
+        cluster.start_gateway_with(config).await
     };
+    let fresh_gateway = cluster.start_gateway().await;
+    let mut stale_gateway = start_stale_gateway().await;
 
     let mut latencies_after_rejection = Vec::new();
     for attempt_index in 0..20 {
-        make_map_stale(&cluster, &stale_gateway).await;
+        // A gateway stops polling a replica that it has found to be silent.
+        if !make_map_stale(&cluster, &stale_gateway).await {
+            stale_gateway = start_stale_gateway().await;
+            continue;
+        }
+        let stale_map_rejection_count = || {
+            let counters = stale_gateway.counters();
+            counters.stale_map_rejections.load(Ordering::Relaxed)
+        };
         let rejections_before = stale_map_rejection_count();
         let started_at = std::time::Instant::now();
         round_trip(
