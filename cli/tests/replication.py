@@ -387,6 +387,17 @@ def imported_versions_are_not_sent_back(source: Cluster, store: Any) -> None:
     assert [entry["VersionId"] for entry in store.list_object_versions(Bucket="back")["Versions"]] == [ids[2], ids[1]]
 
 
+def unlisted_objects_are_not_lost(cluster: Cluster, store: Any) -> None:
+    """A MinIO with several drives omits `logs/today` from its listings, because `logs` is a key too."""
+    store.create_bucket(Bucket="hiding")
+    store.put_object(Bucket="hiding", Key="logs", Body=b"")
+    cluster.json("import start --from west/hiding --bucket hiding")
+    cluster.json("import status --wait --bucket hiding")
+    refusal = cluster.attempt("import finish --bucket hiding")
+    assert refusal.returncode == 1 and "below logs/" in refusal.stdout, refusal
+    cluster.json("import finish --bucket hiding --trust-listing")
+
+
 def check_rights(east: Cluster, west: Cluster) -> None:
     user = east.json("admin user add tenant")
     tenant = connect("s3", east.endpoint, (user["access_key"], user["secret_key"]))
@@ -453,9 +464,14 @@ def two_clusters(stack: contextlib.ExitStack) -> None:
     west.s3.delete_object(Bucket=BUCKET, Key="history")
     put(west.s3, "wanted/outage")
     assert status_of(west.s3, "copy") is None
-    # The way back: east catches up, and then the direction is reversed, twice.
+    put_parts(west.s3, "wanted/outage-parts")
+    # The way back.
     link.is_cut = False
+    assert east.json(f"admin replication failback {BUCKET}")["copied"] == 5
     east.drain()
+    assert east.json(f"admin replication failback {BUCKET}")["copied"] == 0
+    # The direction can also be reversed.
+    put(west.s3, "reversed")
     east.s3.delete_bucket_replication(Bucket=BUCKET)
     replicate(west.s3, "east")
     west.drain()
@@ -514,10 +530,12 @@ def into_minio(stack: contextlib.ExitStack, endpoint: str, keys: tuple[str, str]
     retry_adopts_no_other_version(east, link, store)
     resync_keeps_the_current_version(east, store)
     imported_versions_are_not_sent_back(east, store)
+    unlisted_objects_are_not_lost(east, store)
 
 
-with contextlib.ExitStack() as clusters:
-    if sys.argv[3] == "two-clusters":
-        two_clusters(clusters)
-    else:
-        into_minio(clusters, sys.argv[4], (sys.argv[5], sys.argv[6]))
+if __name__ == "__main__":
+    with contextlib.ExitStack() as clusters:
+        if sys.argv[3] == "two-clusters":
+            two_clusters(clusters)
+        else:
+            into_minio(clusters, sys.argv[4], (sys.argv[5], sys.argv[6]))

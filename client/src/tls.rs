@@ -95,8 +95,12 @@ pub(crate) fn build_tls_config(ca_bundle: Option<&Path>) -> Result<ClientConfig,
 }
 
 fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, ClientError> {
-    let result =
-        CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+    let result = std::fs::read(path)
+        .map_err(rustls::pki_types::pem::Error::Io)
+        .and_then(|pem| {
+            let pem = tenfour_types::text::without_byte_order_marks(&pem);
+            CertificateDer::pem_slice_iter(&pem).collect::<Result<Vec<_>, _>>()
+        });
     let no_certificates_error = |reason: &str| {
         ClientError::Unreachable(format!(
             "no trusted certificates found in {}: {reason}",

@@ -20,7 +20,6 @@ use tenfour_metadata_client::Metadata;
 use tenfour_report::lifecycle::LifecycleProgress;
 use tenfour_report::model::{ClusterHealth, HealthTimeLimits};
 use tenfour_report::{backups, usage};
-use tokio::net::TcpListener;
 use tokio::sync::OnceCell;
 use tokio::time::timeout;
 
@@ -71,7 +70,7 @@ pub async fn run(arguments: ExporterArguments) -> Result<()> {
         metadata: OnceCell::new(),
         max_buckets,
     };
-    let listener = TcpListener::bind(listen).await.with_context(|| {
+    let listener = tenfour_rdma::listen_on_tcp(listen).with_context(|| {
         format!("failed to listen on {listen}; choose another address with --listen")
     })?;
     println!(

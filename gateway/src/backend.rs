@@ -144,6 +144,7 @@ impl Backend for Gateway {
             if may_read_import_source
                 && matches!(result, Err(ReadError::NoSuchKey | ReadError::NoSuchVersion))
                 && let Some(import) = self.import_for_request(authorizer)?
+                && authorizer.may_read_import_source(&self.config())
             {
                 match Box::pin(import.read_from_source(key, version, range)).await? {
                     Some(object) => return Ok(object),

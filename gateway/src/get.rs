@@ -42,6 +42,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tenfour_encryption::{DataKey, PACKAGE_PLAINTEXT_BYTES, stored_bytes};
 use tenfour_metadata_client::ReadTicket;
 use tenfour_metadata_client::api::index::VersionedIndexResponse;
+use tenfour_metadata_client::api::index::replication::ReplicationStatus;
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse, ObjectView, Segment};
 use tenfour_ops::counters::increment;
 use tenfour_ops::direct::ClientRoute;
@@ -169,6 +170,8 @@ impl Gateway {
                 id: object_version_id,
                 modified_ms,
                 has_version_id,
+                is_replica: ReplicationStatus::from_headers(&view.manifest.headers)
+                    == Some(ReplicationStatus::Replica),
             });
         }
 
@@ -209,7 +212,9 @@ impl Gateway {
             } else {
                 KeyState::Unencrypted
             },
-            user_flow: UserFlow::for_account(authorizer.fair_queue_name()),
+            user_flow: UserFlow::for_account(
+                &authorizer.fair_queue_name(&self.metadata().config()),
+            ),
             max_step_bytes: STRIPE_DATA_BYTES_MAX,
             copy_end_offset: start,
             buffer: ReadBuffer::default(),

@@ -9,7 +9,7 @@ use crate::gateway::Gateway;
 use std::sync::Arc;
 use tenfour_metadata_client::api::index::IMPORT_DOCUMENT;
 use tenfour_ops::transfer::{AccessError, Authorize};
-use tenfour_remote::import::{Import, ImportSettings};
+use tenfour_remote::import::{Import, ImportSettings, Role};
 use tenfour_types::BucketId;
 
 impl Gateway {
@@ -34,7 +34,7 @@ impl Gateway {
             shared_state: self.state.import_state.clone(),
             bucket: self.metadata().config().bucket_by_id(bucket_id)?.clone(),
             settings: Arc::new(settings),
-            is_background_job: false,
+            role: Role::Request,
         })
     }
 

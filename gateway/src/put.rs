@@ -89,7 +89,7 @@ impl Gateway {
         let (body_summary, durable_data) = self
             .write_stripes(
                 group_id,
-                UserFlow::for_account(authorizer.fair_queue_name()),
+                UserFlow::for_account(&authorizer.fair_queue_name(&self.metadata().config())),
                 source,
             )
             .await?;

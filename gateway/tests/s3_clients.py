@@ -233,10 +233,15 @@ def objects_of_many_sizes_come_back(w):
 
 
 @check
-def who_asks_before_sending_nothing_is_told_to_come_anew(w):
-    """The AWS CLI takes an answer in place of "100 Continue" for that of its next request too, unless the connection ends."""
-    response, _ = w.raw("PUT", f"/{w.bucket}/empty", body=b"", extra={"expect": "100-continue"})
-    assert (response.status, response.getheader("connection")) == (200, "close"), response.getheaders()
+def an_empty_upload_gets_100_continue(w):
+    """The AWS CLI takes a response in place of "100 Continue" for that of its next request too."""
+    target, signed, _ = w.sign("PUT", f"/{w.bucket}/empty", None)
+    head = "".join(f"{name}: {value}\r\n" for name, value in (signed | {"expect": "100-continue", "content-length": "0"}).items())
+    connection = w.connection()
+    connection.connect()
+    with connection.sock, connection.sock.makefile("rb") as responses:
+        connection.send(f"PUT {target} HTTP/1.1\r\n{head}\r\n".encode())
+        assert [responses.readline() for _ in range(3)] == [b"HTTP/1.1 100 Continue\r\n", b"\r\n", b"HTTP/1.1 200 OK\r\n"]
 
 
 @check

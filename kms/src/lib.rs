@@ -195,10 +195,18 @@ impl KeyManager {
         }
         let keyring = self.cached_keyring(config);
         let key = keyring.find(key_id).ok().filter(|key| key.restricted)?;
-        Some(format!(
-            "arn:aws:kms:{}:{ACCOUNT_ID}:key/{}",
-            self.region, key.id
-        ))
+        Some(self.key_arn(&key.id))
+    }
+
+    /// Returns the ARNs of all restricted keys of the keyring.
+    pub fn restricted_key_arns(&self, config: &Config) -> Vec<String> {
+        let keyring = self.cached_keyring(config);
+        let restricted_keys = keyring.keys().filter(|key| key.restricted);
+        restricted_keys.map(|key| self.key_arn(&key.id)).collect()
+    }
+
+    fn key_arn(&self, key_id: &str) -> String {
+        format!("arn:aws:kms:{}:{ACCOUNT_ID}:key/{key_id}", self.region)
     }
 
     /// Returns whether the keyring key that wraps an object's data key is disabled or pending

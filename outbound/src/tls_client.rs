@@ -40,8 +40,9 @@ pub fn build_config(ca_file: Option<&Path>) -> Result<ClientConfig, TlsClientErr
 
 fn read_root_certificates(ca_file: &Path) -> Result<RootCertStore, TlsClientError> {
     let certificate_error = || TlsClientError::InvalidCaFile(ca_file.display().to_string());
-    let certificates = CertificateDer::pem_file_iter(ca_file).map_err(|_| certificate_error())?;
-    let certificates: Vec<_> = certificates
+    let pem = std::fs::read(ca_file).map_err(|_| certificate_error())?;
+    let pem = tenfour_types::text::without_byte_order_marks(&pem);
+    let certificates: Vec<_> = CertificateDer::pem_slice_iter(&pem)
         .collect::<Result<_, _>>()
         .map_err(|_| certificate_error())?;
     let mut roots = RootCertStore::empty();

@@ -95,7 +95,7 @@ pub use memory::{
 pub use port::{PortKind, RdmaPort, list_ports};
 pub use rails::sort_nearest_first;
 pub use selection::{Fabric, FabricConfigError, ListenEndpoint, all_and_optional_providers};
-pub use tcp::configure_socket;
+pub use tcp::{configure_socket, listen_on_tcp};
 pub use tenfour_types::Remote;
 #[cfg(feature = "verbs")]
 pub use verbs::foreign::{ExposedMemory, ForeignCompletion, ForeignDomain, ForeignPair};

@@ -174,7 +174,7 @@ impl ListenSocket {
     ) -> io::Result<Self> {
         match listen_endpoint {
             Endpoint::Shm(path) => Ok(Self::Shm(shm::bind_socket(path)?, path.clone())),
-            Endpoint::Tcp(address) => Ok(Self::Tcp(TcpListener::bind(address).await?)),
+            Endpoint::Tcp(address) => Ok(Self::Tcp(crate::tcp::listen_on_tcp(*address)?)),
             #[cfg(feature = "verbs")]
             Endpoint::Verbs(address) => Ok(Self::Verbs(verbs::VerbsListener::bind(
                 domain.devices()?.clone(),

@@ -1,11 +1,12 @@
 //! A streaming S3 client for another S3 store (a remote). It signs requests, and applies timeouts
-//! to connecting, sending and receiving. Retries are left to the caller.
+//! to connecting, sending and receiving. Requests that are safe to repeat are retried here.
 
 mod listing;
 mod object;
+mod subresource;
 
 pub use listing::{ListQuery, ListedVersion, ListingPage};
-pub use object::ObjectHead;
+pub use object::{KmsEncryption, ObjectHead};
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _};
@@ -19,11 +20,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 use tenfour_kms::KeyError;
 use tenfour_outbound::http_client::{HttpClientOptions, PooledClient};
+use tenfour_types::Scaled as _;
 use tenfour_types::sigv4::{self, CanonicalRequest, Signer};
-use tenfour_types::xml::element_text;
+use tenfour_types::xml::{element_text, has_complete_root};
 use thiserror::Error;
 use time::macros::format_description;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 use zeroize::Zeroizing;
 
 pub use hyper::{HeaderMap, Method};
@@ -39,6 +41,12 @@ const UPLOAD_BYTES_PER_SECOND_MIN: u64 = 64 << 10;
 const TEXT_BODY_BYTES_MAX: usize = 8 << 20;
 /// A remote's error code and message are each truncated to this many characters.
 const ERROR_TEXT_CHARS_MAX: usize = 300;
+/// The delay before each retry. A remote that cannot be reached gets only the first
+/// `CONNECTION_RETRIES_MAX` retries, so that clients soon learn of an outage.
+const RETRY_DELAYS_MS: [u64; 4] = [50, 150, 450, 1350];
+const CONNECTION_RETRIES_MAX: usize = 2;
+/// A request is not retried once it has taken this long.
+const RETRY_WINDOW: Duration = Duration::from_secs(10);
 const UNSIGNED_PAYLOAD: &str = "UNSIGNED-PAYLOAD";
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -71,7 +79,7 @@ impl RemoteError {
     pub fn is_transient(&self) -> bool {
         match self {
             Self::Unreachable(_) | Self::SecretKey(KeyError::Unavailable(_)) => true,
-            Self::ErrorResponse { status, .. } => matches!(status, 408 | 429 | 500 | 502..),
+            Self::ErrorResponse { status, .. } => is_transient_status(*status),
             _ => false,
         }
     }
@@ -83,6 +91,10 @@ impl RemoteError {
             _ => None,
         }
     }
+}
+
+const fn is_transient_status(status: u16) -> bool {
+    matches!(status, 408 | 429 | 500 | 502..)
 }
 
 /// The address of a remote, and the access key used to sign requests to it.
@@ -165,12 +177,14 @@ impl RemoteClient {
         };
         Request {
             client: self,
+            is_idempotent: matches!(method, Method::GET | Method::HEAD),
             method,
             scheme_and_host: format!("{scheme}://{host}"),
             path: sigv4::encode_path(&path),
             query: Vec::new(),
             headers: vec![("host".to_owned(), host)],
-            body: full_body(Bytes::new()),
+            body: Bytes::new(),
+            streamed_body: None,
             body_bytes: 0,
             payload_hash: sigv4::sha256_hex(b""),
         }
@@ -186,7 +200,9 @@ pub struct Request<'a> {
     path: String,
     query: Vec<(String, String)>,
     headers: Vec<(String, String)>,
-    body: RequestBody,
+    is_idempotent: bool,
+    body: Bytes,
+    streamed_body: Option<RequestBody>,
     body_bytes: u64,
     payload_hash: String,
 }
@@ -217,7 +233,7 @@ impl Request<'_> {
     pub fn body(mut self, bytes: impl Into<Bytes>) -> Self {
         let bytes = bytes.into();
         (self.payload_hash, self.body_bytes) = (sigv4::sha256_hex(&bytes), bytes.len() as u64);
-        self.body = full_body(bytes);
+        self.body = bytes;
         self
     }
 
@@ -230,31 +246,82 @@ impl Request<'_> {
     ) -> Self {
         let frames = chunks.map(|chunk| chunk.map(Frame::data).map_err(Into::into));
         (self.payload_hash, self.body_bytes) = (UNSIGNED_PAYLOAD.to_owned(), body_bytes);
-        self.body = UnsyncBoxBody::new(StreamBody::new(frames));
+        self.streamed_body = Some(UnsyncBoxBody::new(StreamBody::new(frames)));
+        self.is_idempotent = false;
+        self
+    }
+
+    /// Allows retries of a write that has the same effect when it is repeated.
+    pub fn idempotent(mut self) -> Self {
+        self.is_idempotent = self.streamed_body.is_none();
         self
     }
 
     /// Sends the request. Any status but 2xx is an error.
     pub async fn send(self) -> Result<Response, RemoteError> {
-        let response = self.send_ignoring_status().await?;
-        if (200..300).contains(&response.status) {
-            return Ok(response);
-        }
-        Err(response.into_error().await)
+        self.send_with_retries(Response::require_success).await
     }
 
-    /// Sends the request, and returns the response whatever its status.
+    /// Like `send`, but only a status that reports a transient failure is an error.
     pub async fn send_ignoring_status(self) -> Result<Response, RemoteError> {
+        self.send_with_retries(futures::future::ok).await
+    }
+
+    /// Sends the request, and returns the response's headers and text. Unlike with `send`, a body
+    /// that is cut off or that holds an S3 error is retried too.
+    pub async fn fetch_text(self) -> Result<(HeaderMap, String), RemoteError> {
+        self.send_with_retries(|response| async move {
+            let mut response = response.require_success().await?;
+            let headers = std::mem::take(&mut response.headers);
+            let text = response.read_text().await?;
+            if has_complete_root(&text, "Error") {
+                return Err(parse_error(500, &text));
+            }
+            Ok((headers, text))
+        })
+        .await
+    }
+
+    async fn send_with_retries<T, F: Future<Output = Result<T, RemoteError>>>(
+        mut self,
+        read_response: impl Fn(Response) -> F,
+    ) -> Result<T, RemoteError> {
+        let (started_at, mut retry_count) = (Instant::now(), 0);
+        loop {
+            let error = match self.send_once().await {
+                Ok(response) if is_transient_status(response.status) => response.into_error().await,
+                Ok(response) if response.is_proxy_not_found_page() => RemoteError::Unreachable(
+                    "a server that does not speak S3 responded with 404".to_owned(),
+                ),
+                Ok(response) => match read_response(response).await {
+                    Ok(value) => return Ok(value),
+                    Err(error) => error,
+                },
+                Err(error) => error,
+            };
+            let retries_max = match error {
+                RemoteError::Unreachable(_) => CONNECTION_RETRIES_MAX,
+                _ => RETRY_DELAYS_MS.len(),
+            };
+            if !(self.is_idempotent && error.is_transient())
+                || retry_count >= retries_max
+                || started_at.elapsed() > RETRY_WINDOW
+            {
+                return Err(error);
+            }
+            sleep(Duration::from_millis(RETRY_DELAYS_MS[retry_count]).scaled()).await;
+            retry_count += 1;
+        }
+    }
+
+    async fn send_once(&mut self) -> Result<Response, RemoteError> {
         let response_timeout =
             IDLE_TIMEOUT + Duration::from_secs(self.body_bytes / UPLOAD_BYTES_PER_SECOND_MIN);
-        let client = self.client;
-        let response = timeout(
-            response_timeout,
-            client.http_client.send(self.into_signed_request()?),
-        )
-        .await
-        .map_err(|_| timeout_error())?
-        .map_err(|error| RemoteError::Unreachable(error.to_string()))?;
+        let request = self.build_signed_request()?;
+        let response = timeout(response_timeout, self.client.http_client.send(request))
+            .await
+            .map_err(|_| timeout_error())?
+            .map_err(|error| RemoteError::Unreachable(error.to_string()))?;
         let (head, body) = response.into_parts();
         Ok(Response {
             status: head.status.as_u16(),
@@ -263,24 +330,21 @@ impl Request<'_> {
         })
     }
 
-    fn into_signed_request(mut self) -> Result<hyper::Request<RequestBody>, RemoteError> {
+    fn build_signed_request(&mut self) -> Result<hyper::Request<RequestBody>, RemoteError> {
         let timestamp = time::OffsetDateTime::now_utc()
             .format(format_description!(
                 "[year][month][day]T[hour][minute][second]Z"
             ))
             .unwrap_or_default();
-        self.headers
-            .push(("x-amz-date".to_owned(), timestamp.clone()));
-        self.headers
-            .push(("x-amz-content-sha256".to_owned(), self.payload_hash.clone()));
-        self.headers.sort_unstable();
-        let normalized_values: Vec<String> = self
-            .headers
+        let mut headers = self.headers.clone();
+        headers.push(("x-amz-date".to_owned(), timestamp.clone()));
+        headers.push(("x-amz-content-sha256".to_owned(), self.payload_hash.clone()));
+        headers.sort_unstable();
+        let normalized_values: Vec<String> = headers
             .iter()
             .map(|(_, value)| value.split_ascii_whitespace().collect::<Vec<_>>().join(" "))
             .collect();
-        let signed_headers: Vec<(&str, &str)> = self
-            .headers
+        let signed_headers: Vec<(&str, &str)> = headers
             .iter()
             .zip(&normalized_values)
             .map(|((name, _), value)| (name.as_str(), value.as_str()))
@@ -317,10 +381,12 @@ impl Request<'_> {
         if matches!(self.method, Method::PUT | Method::POST) {
             builder = builder.header("content-length", HeaderValue::from(self.body_bytes));
         }
-        for (name, value) in &self.headers {
+        for (name, value) in &headers {
             builder = builder.header(name, value.as_bytes());
         }
-        builder.body(self.body).map_err(|error| {
+        let body = self.streamed_body.take();
+        let body = body.unwrap_or_else(|| full_body(self.body.clone()));
+        builder.body(body).map_err(|error| {
             RemoteError::Configuration(format!("failed to build a request to the remote: {error}"))
         })
     }
@@ -368,20 +434,44 @@ impl Response {
     /// Reads the body and parses it as an S3 XML error.
     pub async fn into_error(self) -> RemoteError {
         let status = self.status;
-        let xml = self.read_text().await.unwrap_or_default();
-        let [code, message] = ["Code", "Message"].map(|element_name| {
-            let text = element_text(&xml, element_name).unwrap_or_default();
-            text.chars()
-                .filter(|character| !character.is_control())
-                .take(ERROR_TEXT_CHARS_MAX)
-                .collect()
-        });
-        RemoteError::ErrorResponse {
-            status,
-            code,
-            message,
-        }
+        parse_error(status, &self.read_text().await.unwrap_or_default())
     }
+
+    async fn require_success(self) -> Result<Self, RemoteError> {
+        if (200..300).contains(&self.status) {
+            return Ok(self);
+        }
+        Err(self.into_error().await)
+    }
+
+    /// Whether this is the 404 page of a load balancer, which says nothing about the resource.
+    fn is_proxy_not_found_page(&self) -> bool {
+        let content_type = self.header("content-type").unwrap_or_default();
+        self.status == 404
+            && self.header("x-amz-request-id").is_none()
+            && (content_type.starts_with("text/html") || content_type.starts_with("text/plain"))
+    }
+}
+
+fn parse_error(status: u16, xml: &str) -> RemoteError {
+    let [code, message] = ["Code", "Message"].map(|element_name| {
+        let text = element_text(xml, element_name).unwrap_or_default();
+        text.chars()
+            .filter(|character| !character.is_control())
+            .take(ERROR_TEXT_CHARS_MAX)
+            .collect()
+    });
+    RemoteError::ErrorResponse {
+        status,
+        code,
+        message,
+    }
+}
+
+/// Whether the headers of a response name MinIO as the server.
+pub(crate) fn is_minio(headers: &HeaderMap) -> bool {
+    let server = headers.get("server");
+    server.is_some_and(|name| name.as_bytes().starts_with(b"MinIO"))
 }
 
 fn full_body(bytes: Bytes) -> RequestBody {

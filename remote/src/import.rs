@@ -17,8 +17,10 @@
 mod attributes;
 mod control;
 mod copy;
+pub mod failback;
 mod history;
 mod job;
+mod late_deletions;
 mod list;
 mod pace;
 mod pull;
@@ -34,7 +36,7 @@ use crate::client::{RemoteClient, RemoteError};
 use crate::remotes::RemoteClientCache;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use tenfour_metadata_client::api::index::{
     IMPORT_DOCUMENT, ImportState, KeyImportState, TOMBSTONES_DOCUMENT,
@@ -73,6 +75,18 @@ pub struct ImportSettings {
     pub bytes_per_second: Option<u64>,
     /// Number of keys that the background job copies at once.
     pub concurrency: u16,
+    /// `None` if the import was started by release d580d240.
+    #[serde(default)]
+    pub started: Option<StartTime>,
+}
+
+/// When an import started, in milliseconds since the Unix epoch. From then on, clients should write
+/// only to this cluster.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct StartTime {
+    pub local_ms: u64,
+    /// By the source's clock, rounded up to a whole second.
+    pub source_ms: u64,
 }
 
 impl ImportSettings {
@@ -154,6 +168,8 @@ pub struct SharedImportState {
     remote_clients: RemoteClientCache,
     /// The versions being copied. Each channel closes when that version's copy finishes or fails.
     copies_in_progress: Mutex<HashMap<CopyId, watch::Receiver<()>>>,
+    /// The versions whose last copy was rejected. They are not streamed to clients either.
+    rejected_versions: Mutex<HashSet<CopyId>>,
     on_demand_pull_permits: Arc<Semaphore>,
     early_pull_permits: Arc<Semaphore>,
 }
@@ -163,6 +179,7 @@ impl Default for SharedImportState {
         Self {
             remote_clients: RemoteClientCache::default(),
             copies_in_progress: Mutex::default(),
+            rejected_versions: Mutex::default(),
             on_demand_pull_permits: Arc::new(Semaphore::new(ON_DEMAND_PULLS_MAX)),
             early_pull_permits: Arc::new(Semaphore::new(EARLY_PULLS_MAX)),
         }
@@ -177,19 +194,31 @@ pub struct Import {
     pub shared_state: Arc<SharedImportState>,
     pub bucket: Bucket,
     pub settings: Arc<ImportSettings>,
-    /// True if this instance belongs to the background job, and false if it serves a client's
-    /// request.
-    pub is_background_job: bool,
+    pub role: Role,
+}
+
+/// The purpose for which an [`Import`] copies versions.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Role {
+    /// A client's request, or an operator's command.
+    Request,
+    BackgroundJob,
+    /// Fetching what clients wrote at the bucket's replication destination (see [`failback`]).
+    Failback,
 }
 
 /// Authorizes the import's own writes. The import ends when `IMPORT_DOCUMENT` is removed, and none
-/// of these writes can commit after that.
+/// of these writes can commit after that. A failback ends with the bucket's replication.
 impl Authorize for Import {
     fn check(&self, config: &Config) -> Result<Bucket, AccessError> {
+        let document_name = match self.role {
+            Role::Request | Role::BackgroundJob => IMPORT_DOCUMENT,
+            Role::Failback => tenfour_ops::replication::DOCUMENT_NAME,
+        };
         let is_importing = config
             .bucket_settings(self.bucket.id)
             .documents
-            .contains_key(IMPORT_DOCUMENT);
+            .contains_key(document_name);
         is_importing.then(|| self.bucket.clone()).ok_or_else(|| {
             AccessError::ImportSourceUnavailable("the import has just ended".to_owned())
         })
@@ -316,15 +345,16 @@ impl Import {
     }
 
     /// Looks up a version or delete marker in the local bucket, without contacting the source.
+    /// `None` selects the newest.
     async fn find_local_version(
         &self,
         key: &ObjectKey,
-        version: VersionRef,
+        version: impl Into<Option<VersionRef>>,
     ) -> Result<Option<ObjectView>, OpError> {
         let query = IndexQuery::Version {
             bucket: self.bucket.id,
             key: key.clone(),
-            version: Some(version),
+            version: version.into(),
             range: None,
             part_position: None,
         };

@@ -86,6 +86,8 @@ pub enum Bug {
     /// A gateway substitutes disks without a limit, so that one node may get any number of a
     /// stripe's shards.
     UnboundedSubstitution,
+    /// An import skips the second page of its source's listing.
+    ListingPageSkipped,
 }
 
 /// No planted bug has the given name.
@@ -94,7 +96,7 @@ pub enum Bug {
 pub struct UnknownBug;
 
 impl Bug {
-    pub const ALL: [Self; 27] = [
+    pub const ALL: [Self; 28] = [
         Self::AckBeforeFsync,
         Self::DirectoryNotFsynced,
         Self::DigestIgnored,
@@ -122,6 +124,7 @@ impl Bug {
         Self::DirectReadUnverified,
         Self::DirectGrantNotRevoked,
         Self::UnboundedSubstitution,
+        Self::ListingPageSkipped,
     ];
 
     /// Looks up a bug by name. The error lists the known names.
@@ -162,6 +165,7 @@ impl Bug {
             Self::DirectReadUnverified => "direct-unverified",
             Self::DirectGrantNotRevoked => "direct-late-write",
             Self::UnboundedSubstitution => "unbounded-substitution",
+            Self::ListingPageSkipped => "listing-page-skipped",
         }
     }
 }

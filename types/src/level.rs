@@ -148,6 +148,11 @@ pub const SPLIT_QUOTA_SHARES_LEVEL: Level = Level(4);
 /// replicas that support it also hold pre-votes, and relay requests to the leader.
 pub const LINK_PROBES_LEVEL: Level = Level(5);
 
+/// From this level on, replication leaves alone what the destination has done by itself. A scan of
+/// existing versions does not resend unchanged attributes, and a replica's date does not age the
+/// version that it replaces.
+pub const CAUTIOUS_REPLICATION_LEVEL: Level = Level(5);
+
 /// The number of variants of a serialized enum at each released feature level, starting with
 /// [`Level::FIRST`].
 #[derive(Clone, Copy, Debug)]

@@ -33,6 +33,7 @@ pub mod shard_service;
 pub mod shared_map;
 pub mod sigv4;
 mod stripe;
+pub mod text;
 mod time_scale;
 mod version;
 mod wire_encryption;

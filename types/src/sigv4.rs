@@ -79,8 +79,8 @@ pub struct CanonicalRequest<'a> {
 }
 
 impl CanonicalRequest<'_> {
-    /// Returns the string to sign. `timestamp` is `YYYYMMDDTHHMMSSZ`, as in `x-amz-date`.
-    pub fn string_to_sign(&self, timestamp: &str, scope: &str) -> String {
+    /// Returns the canonical request as text, whose hash is signed.
+    pub fn to_text(&self) -> String {
         let Self {
             method,
             path,
@@ -93,8 +93,12 @@ impl CanonicalRequest<'_> {
             .flat_map(|(name, value)| [*name, ":", *value, "\n"])
             .collect();
         let signed_headers = self.signed_header_names();
-        let canonical_request =
-            format!("{method}\n{path}\n{query}\n{header_lines}\n{signed_headers}\n{payload_hash}");
+        format!("{method}\n{path}\n{query}\n{header_lines}\n{signed_headers}\n{payload_hash}")
+    }
+
+    /// Returns the string to sign. `timestamp` is `YYYYMMDDTHHMMSSZ`, as in `x-amz-date`.
+    pub fn string_to_sign(&self, timestamp: &str, scope: &str) -> String {
+        let canonical_request = self.to_text();
         format!(
             "{ALGORITHM}\n{timestamp}\n{scope}\n{}",
             sha256_hex(canonical_request.as_bytes())

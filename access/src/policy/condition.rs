@@ -144,6 +144,9 @@ impl Condition {
     /// condition fails closed. That is, it is false in an `Allow` statement and true in a `Deny`
     /// statement.
     pub(super) fn holds(&self, request: &Request<'_>, is_allow_statement: bool) -> bool {
+        if request.context.favors_requester(&self.key) {
+            return is_allow_statement;
+        }
         let request_values = request
             .condition_values(&self.key)
             .filter(|values| values.iter().next().is_some());

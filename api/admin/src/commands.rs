@@ -8,6 +8,9 @@
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use std::pin::Pin;
+use tenfour_metadata_client::api::Config;
+use tenfour_ops::requester::Requester;
+use tenfour_types::BucketName;
 
 /// The URL path prefix of all commands. For example, `tenfour admin node drain` has the path
 /// `/-/admin/v1/commands/admin/node/drain`.
@@ -57,11 +60,29 @@ pub struct PreparedCommand {
 
 /// Permissions of the caller that a command checks while it runs. They are in addition to
 /// `PreparedCommand::action`, which is authorized before the command starts.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone)]
 pub struct CallerPermissions {
     pub is_root: bool,
     /// Whether the caller may see other users' requests (`tenfour:GetAuditLog`).
     pub may_read_audit_log: bool,
+    /// `None` for a caller with the cluster key, who may do everything.
+    pub requester: Option<Requester>,
+}
+
+impl CallerPermissions {
+    /// Whether the caller may perform an S3 action on a bucket, or on the object `key` in it.
+    pub fn allows(
+        &self,
+        config: &Config,
+        action: &'static str,
+        bucket: &BucketName,
+        key: Option<&str>,
+    ) -> bool {
+        self.requester.as_ref().is_none_or(|requester| {
+            let request = requester.access_request(bucket.clone(), None);
+            request.for_actions(&[action], key).is_allowed(config)
+        })
+    }
 }
 
 /// What a running command reports.

@@ -5,13 +5,14 @@
 //! cluster configuration that is at least as recent as the lookup. The result for each key is the
 //! same as for a single GET.
 
-use crate::encryption::{ReadScope, unlock_for_read};
+use crate::encryption::{ReadScope, check_checksum_access, unlock_for_read};
 use crate::reading::{self, must_hide_absence};
 use crate::rejection::Rejection;
 use crate::requester::{AccessRequest, LookupAuthorizer};
 use crate::transfer::{AccessError, Authorize as _, BatchLookup, OpenObject, ReadError, ReadRange};
 use crate::{Backend, OpError};
 use futures::StreamExt as _;
+use std::time::{Duration, Instant};
 use tenfour_kms::CustomerKey;
 use tenfour_metadata_client::api::Config;
 use tenfour_types::limits::CRC_BLOCK_BYTES;
@@ -23,6 +24,9 @@ const CONCURRENT_OPENS_MAX: usize = 32;
 /// Approximate maximum size of a window. A window is a run of consecutive objects in the batch,
 /// whose data is fetched together and then sent to the client.
 const WINDOW_BYTES_MAX: u64 = 16 << 20;
+/// An open object's tags and ACL are looked up again if they are older than this, and a policy
+/// depends on them.
+const ATTRIBUTES_TTL: Duration = Duration::from_secs(1);
 
 /// One read of a batch.
 pub struct BatchRead {
@@ -46,6 +50,35 @@ impl BatchRead {
                 .check(config)?;
         } else {
             self.access_request.check(config)?;
+        }
+        Ok(())
+    }
+
+    /// Authorizes the read of an object that was opened at `opened_at`. Users, policies, the
+    /// object's encryption key, and its tags and ACL may all have changed since.
+    pub async fn authorize_again(
+        &self,
+        backend: &dyn Backend,
+        attributes: &Attributes,
+        opened_at: Instant,
+    ) -> Result<(), OpError> {
+        self.authorize(&backend.config(), Some(attributes))?;
+        if let Some(encryption) = &attributes.encryption {
+            check_checksum_access(backend, &self.access_request, encryption).await?;
+        }
+        if opened_at.elapsed() > ATTRIBUTES_TTL {
+            let version = Some(attributes.id.to_ref());
+            let current_request = reading::with_object_attributes_if_needed(
+                backend,
+                &self.access_request,
+                &self.key,
+                version,
+            )
+            .await?;
+            // A version that has been deleted is judged by the attributes that it had.
+            if current_request.object_attributes().is_some() {
+                current_request.check(&backend.config())?;
+            }
         }
         Ok(())
     }

@@ -34,6 +34,12 @@ pub fn parse_iso_date(text: &str) -> Option<u64> {
     u64::try_from(date.unix_timestamp_nanos() / 1_000_000).ok()
 }
 
+/// Parses an HTTP date into milliseconds since the Unix epoch.
+pub fn parse_http_date(text: &str) -> Option<u64> {
+    let date = time::PrimitiveDateTime::parse(text, HTTP_DATE_FORMAT).ok()?;
+    u64::try_from(date.assume_utc().unix_timestamp() * 1000).ok()
+}
+
 /// Converts milliseconds since the Unix epoch to a date, saturating at `MAX_DATE`.
 pub fn datetime_from_ms(time_ms: u64) -> OffsetDateTime {
     let time_ns = i128::from(time_ms) * 1_000_000;

@@ -10,6 +10,7 @@ use crate::transfer::{Authorize, AuthorizedBucket};
 use crate::{Backend, OpError, stored_acls};
 use serde::{Deserialize, Serialize};
 use tenfour_metadata_client::api::IndexCommand;
+use tenfour_metadata_client::api::index::replication::ReplicationStatus;
 use tenfour_types::{
     Attributes, Checksum, ETag, Headers, Manifest, ObjectKey, StripeRow, VersionId, VersionRef,
 };
@@ -69,6 +70,10 @@ impl VersionIdentity {
             manifest.checksums.clone_from(checksums);
         }
         (attributes.id, attributes.replaced_ms) = (self.id, self.replaced_ms);
+        // An import restores the locks that a version had. A replica is a new write to this bucket.
+        if ReplicationStatus::from_headers(&manifest.headers) == Some(ReplicationStatus::Replica) {
+            bucket.apply_default_retention(&mut attributes, crate::now_ms());
+        }
         stored_acls::assign_owner(
             &mut attributes,
             &bucket.bucket,

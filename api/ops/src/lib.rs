@@ -54,6 +54,7 @@ pub mod transient;
 pub mod transport;
 pub mod upload;
 pub mod upload_listing;
+pub mod user_shares;
 pub mod users;
 
 pub use not_ready::NotReady;

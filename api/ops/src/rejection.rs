@@ -17,6 +17,9 @@ use tenfour_metadata_client::api::ClusterRejection;
 pub use tenfour_types::native::Retry;
 use tenfour_types::{VersionId, native};
 
+/// Says whether a delete marker that was requested by its id is a replica: `true` or `false`.
+pub const REPLICA_MARKER_HEADER: &str = "x-tenfour-replica";
+
 /// Maximum length of an error message in the native RDMA protocol, in bytes.
 const NATIVE_MESSAGE_BYTES_MAX: usize = 1024;
 
@@ -148,6 +151,7 @@ fn delete_marker_error(
     version_id: VersionId,
     modified_ms: u64,
     request_has_version_id: bool,
+    is_replica: bool,
 ) -> Rejection {
     let base_rejection = if request_has_version_id {
         let message = "The specified method is not allowed against this resource: the version is a delete \
@@ -155,6 +159,7 @@ fn delete_marker_error(
         new_rejection("MethodNotAllowed", message)
             .with_header("allow", "DELETE")
             .with_header("last-modified", &http_date(modified_ms))
+            .with_header(REPLICA_MARKER_HEADER, &is_replica.to_string())
     } else {
         no_such_key()
     };
@@ -310,7 +315,8 @@ impl From<ReadError> for Rejection {
                 id,
                 modified_ms,
                 has_version_id,
-            } => delete_marker_error(id, modified_ms, has_version_id),
+                is_replica,
+            } => delete_marker_error(id, modified_ms, has_version_id, is_replica),
             ReadError::InvalidRange { size } => {
                 new_rejection("InvalidRange", "The requested range is not satisfiable")
                     .with_header("content-range", &format!("bytes */{size}"))

@@ -33,7 +33,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, LazyLock, OnceLock};
 use tenfour_access::{
     ACCOUNT_ID, ApplicablePolicies, ConditionContext, Credential, Decision, Directory, Identity,
-    Principal, Request, Session, authorize_request,
+    Principal, PrincipalKind, Request, Session, authorize_request,
 };
 use tenfour_metadata_client::api::{Config, User};
 use tenfour_types::BucketName;
@@ -271,7 +271,7 @@ impl Requester {
         let user = config
             .users
             .get(&self.access_key)
-            .filter(|user| user.enabled);
+            .filter(|user| user.enabled && !user.secret_key.is_empty());
         user.filter(|user| *user.secret_key == *self.secret_key)
             .ok_or(AccessError::Denied)
     }
@@ -294,6 +294,27 @@ impl Requester {
             }
         };
         identity.ok_or(AccessError::Denied)
+    }
+
+    /// Returns the name under which this requester's use of shared resources is counted. All access
+    /// keys and sessions of one user or role have the same name, so that creating more of them does
+    /// not increase its share.
+    pub fn account_name(&self, config: &Config) -> String {
+        let identity = self.identity(config).ok();
+        let name = identity.as_ref().and_then(|identity| {
+            let principal = identity.principal.issuer.as_deref();
+            let principal = principal.unwrap_or(&identity.principal);
+            let owner_id = principal.canonical_id.as_ref();
+            owner_id
+                .or(principal.user_name.as_ref())
+                .or(principal.role_arn.as_ref())
+        });
+        name.unwrap_or(&self.access_key).clone()
+    }
+
+    pub fn is_root(&self, config: &Config) -> bool {
+        self.identity(config)
+            .is_ok_and(|identity| identity.principal.kind == PrincipalKind::Root)
     }
 
     /// Creates a request by this requester to access a bucket. Nothing is authorized yet.

@@ -38,8 +38,13 @@ pub trait Authorize: Send + Sync {
     /// Returns the name of the queue in which this request waits for gateway resources. Each user
     /// has a queue. The queues are served round-robin, so that no user starves the others. The name
     /// is empty for the cluster's internal requests.
-    fn fair_queue_name(&self) -> &str {
-        ""
+    fn fair_queue_name(&self, _: &Config) -> String {
+        String::new()
+    }
+    /// Whether a read of a missing key may contact the store from which the bucket is being
+    /// imported.
+    fn may_read_import_source(&self, _: &Config) -> bool {
+        true
     }
     /// Returns the requester's details for bucket notification events. Called only for buckets with
     /// a notification configuration.
@@ -160,19 +165,7 @@ impl AuthorizedBucket {
         mut attributes: Attributes,
         now_ms: u64,
     ) -> Option<NewVersion> {
-        let default_retention = self
-            .settings
-            .object_lock
-            .and_then(|object_lock| object_lock.default_retention);
-        let default_retention = default_retention.filter(|_| attributes.retention.is_none());
-        if let Some(default_retention) = default_retention {
-            let until_ms =
-                now_ms.saturating_add(default_retention.period_days().saturating_mul(DAY_MS));
-            attributes.retention = Some(Retention {
-                mode: default_retention.mode,
-                until_ms,
-            });
-        }
+        let has_default_retention = self.apply_default_retention(&mut attributes, now_ms);
         stored_acls::assign_owner(
             &mut attributes,
             &self.bucket,
@@ -193,8 +186,25 @@ impl AuthorizedBucket {
             nonce: rand::random(),
             attributes,
             notification,
-            has_default_retention: default_retention.is_some(),
+            has_default_retention,
         })
+    }
+
+    /// Gives a new version the bucket's default retention, unless it has a retention of its own.
+    /// Returns whether it did.
+    pub fn apply_default_retention(&self, attributes: &mut Attributes, now_ms: u64) -> bool {
+        let object_lock = self.settings.object_lock;
+        let Some(default_retention) = object_lock
+            .and_then(|object_lock| object_lock.default_retention)
+            .filter(|_| attributes.retention.is_none())
+        else {
+            return false;
+        };
+        attributes.retention = Some(Retention {
+            mode: default_retention.mode,
+            until_ms: now_ms.saturating_add(default_retention.period_days().saturating_mul(DAY_MS)),
+        });
+        true
     }
 }
 
@@ -586,6 +596,8 @@ pub enum ReadError {
         modified_ms: u64,
         /// Whether the request named the delete marker by its version id.
         has_version_id: bool,
+        /// Whether the delete marker was received from another cluster.
+        is_replica: bool,
     },
     /// The range starts past the end of the object.
     #[error("the range is not satisfiable: the object has {size} bytes")]

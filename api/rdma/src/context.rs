@@ -36,6 +36,8 @@ pub(super) struct ServerState {
     pub(super) backend: Arc<dyn Backend>,
     pub(super) key_usage_recorder: KeyUsageRecorder,
     pub(super) users: ConnectedUsers,
+    /// Each user's share of the memory pools for `shm` clients.
+    pub(super) private_pool_shares: Arc<tenfour_ops::user_shares::UserShares>,
     pub(super) handle_usage_tracker: Arc<HandleUsageTracker>,
     pub(super) object_copies: Arc<ObjectCopies>,
     pub(super) idle_timeout: Duration,

@@ -111,7 +111,10 @@ impl SessionContext {
         requested_at: Instant,
     ) -> Result<Response, Rejection> {
         let (backend, usage_tracker) = (&*self.server.backend, &self.server.handle_usage_tracker);
-        let charge = usage_tracker.try_charge(access.fair_queue_name(), object.manifest.size)?;
+        let charge = usage_tracker.try_charge(
+            &access.fair_queue_name(&backend.config()),
+            object.manifest.size,
+        )?;
         let version = PinnedVersion::new(backend, access, key, object, requested_at)?;
         let version = Arc::new(version);
         let handle_id = self.handles.insert(version.clone(), charge);
@@ -174,9 +177,9 @@ impl SessionContext {
             ));
         }
         let object_copies = &self.server.object_copies;
-        let copy = object_copies
-            .get_or_reserve(version.access_request().fair_queue_name(), version)
-            .await?;
+        let config = self.server.backend.config();
+        let user = version.access_request().fair_queue_name(&config);
+        let copy = object_copies.get_or_reserve(&user, version).await?;
         let exported_memory = copy.load(&*self.server.backend, version).await?;
         let mut copy_lease = CopyLease {
             copy: copy.clone(),

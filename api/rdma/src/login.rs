@@ -11,7 +11,6 @@ use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
 use tenfour_access::Session;
-use tenfour_access::session::SessionSubject;
 use tenfour_metadata_client::api::Config;
 use tenfour_ops::rejection::Rejection;
 use tenfour_ops::requester::Requester;
@@ -257,19 +256,6 @@ impl AuthenticatedClient {
         match &self.sts_session {
             Some(_) => self.requester.identity(config).map(drop),
             None => self.requester.user(config).map(drop),
-        }
-    }
-
-    /// Returns the name under which this client's resource usage is counted. All temporary
-    /// credentials of a user or role share one name, and therefore the same limits.
-    pub(super) fn accounting_name(&self) -> String {
-        match self.sts_session.as_ref().map(|session| &session.subject) {
-            None => self.requester.access_key.clone(),
-            Some(
-                SessionSubject::User { access_key, .. }
-                | SessionSubject::Federated { access_key, .. },
-            ) => access_key.clone(),
-            Some(SessionSubject::Role { id, .. }) => format!("role/{id}"),
         }
     }
 

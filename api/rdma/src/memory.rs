@@ -39,7 +39,7 @@ pub(super) struct ClientMemoryManager {
     /// connections that use it. `tcp` and `verbs` clients share this domain's pool.
     pub(super) shared_domain: Domain,
     private_pool_bytes: usize,
-    max_private_pools: usize,
+    pub(super) max_private_pools: usize,
     private_pool_permits: Arc<Semaphore>,
     private_domain_config: DomainConfig,
 }

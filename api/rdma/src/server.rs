@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 use tenfour_ops::Backend;
 use tenfour_ops::key_usage::KeyUsageRecorder;
+use tenfour_ops::user_shares::UserShares;
 use tenfour_rdma::{
     Connection, Endpoint, IncomingConnection, ListenError, Listener, OpenError, Provider,
     UnauthenticatedPeer, UnauthenticatedPeers,
@@ -100,6 +101,7 @@ impl RdmaServer {
             key_usage_recorder: KeyUsageRecorder::new(backend.clone(), &config.region),
             backend,
             users: ConnectedUsers::new(user_share_units(memory_manager.shared_domain.pool())),
+            private_pool_shares: UserShares::with_reserve(memory_manager.max_private_pools),
             handle_usage_tracker: HandleUsageTracker::new(
                 config.handle_limits,
                 config.handle_counters.clone(),

@@ -112,13 +112,21 @@ impl ClientSession {
         supports_direct_reads: bool,
     ) -> Option<Self> {
         let sender = MessageSender::new(connection.clone(), session_keys.to_client);
-        let Some(user_connection) = server.users.register_connection(&client.accounting_name())
-        else {
+        let has_private_pool = connection.provider() == Provider::Shm;
+        let config = server.backend.config();
+        let user = client.requester.account_name(&config);
+        let mut user_connection = server.users.register_connection(&user);
+        if has_private_pool && !client.requester.is_root(&config) {
+            let pool_share = server.private_pool_shares.try_acquire(user);
+            user_connection = user_connection
+                .zip(pool_share)
+                .map(|(user_connection, share)| user_connection.with_private_pool(share));
+        }
+        let Some(user_connection) = user_connection else {
             let rejection = slow_down_with_reason("this user has too many RDMA connections");
             send_close_notice(&sender, rejection).await;
             return None;
         };
-        let has_private_pool = connection.provider() == Provider::Shm;
         let user_share_permits =
             (!has_private_pool).then(|| user_connection.memory_permits.clone());
         let allocator = ClientAllocator::new(client_memory.pool().clone(), user_share_permits);

@@ -8,6 +8,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tenfour_metadata_client::api::Config;
 use tenfour_ops::Backend;
+use tenfour_ops::user_shares::UserShare;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -38,19 +39,30 @@ pub(super) struct ConnectedUsers {
 }
 
 /// Counts as a connection of a user until dropped.
-pub(super) struct UserConnection(Arc<UserLimits>);
+pub(super) struct UserConnection {
+    limits: Arc<UserLimits>,
+    private_pool_share: Option<UserShare>,
+}
+
+impl UserConnection {
+    /// Also counts the connection's private memory pool against the user's share of those pools.
+    pub(super) fn with_private_pool(mut self, share: UserShare) -> Self {
+        self.private_pool_share = Some(share);
+        self
+    }
+}
 
 impl std::ops::Deref for UserConnection {
     type Target = UserLimits;
 
     fn deref(&self) -> &UserLimits {
-        &self.0
+        &self.limits
     }
 }
 
 impl Drop for UserConnection {
     fn drop(&mut self) {
-        self.0.connection_count.fetch_sub(1, Ordering::Relaxed);
+        self.limits.connection_count.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -83,7 +95,10 @@ impl ConnectedUsers {
             return None;
         }
         user_limits.connection_count.fetch_add(1, Ordering::Relaxed);
-        Some(UserConnection(user_limits))
+        Some(UserConnection {
+            limits: user_limits,
+            private_pool_share: None,
+        })
     }
 }
 

@@ -5,6 +5,7 @@ mod iam;
 mod start;
 
 use super::admin::MasterKeyArguments;
+use super::discrepancies::print_discrepancies;
 use super::session::{Session, outln};
 use anyhow::{Context, Result, bail};
 use serde_json::json;
@@ -17,7 +18,7 @@ use tenfour_kms::KeysConfig;
 use tenfour_metadata_client::api::Config;
 use tenfour_metadata_client::api::index::TOMBSTONES_DOCUMENT;
 use tenfour_rdma::Fabric;
-use tenfour_remote::import::verify::{ImportComparison, VersionDiscrepancy};
+use tenfour_remote::import::verify::ImportComparison;
 use tenfour_remote::import::{Import, ImportSettings, disable_tombstones};
 use tenfour_report::imports::{self, ImportStatus};
 use tenfour_types::BucketName;
@@ -61,6 +62,9 @@ pub enum ImportCommand {
         /// The bucket in this cluster.
         #[arg(long, value_parser = BucketName::new)]
         bucket: BucketName,
+        /// Finish even if the source is MinIO and has keys that may hide others from its listings.
+        #[arg(long)]
+        trust_listing: bool,
         #[command(flatten)]
         master_keys: MasterKeyArguments,
     },
@@ -109,10 +113,16 @@ pub async fn run(session: &Session, command: ImportCommand) -> Result<()> {
         }
         ImportCommand::Finish {
             bucket,
+            trust_listing,
             master_keys,
         } => {
             let finish_import = async |gateway: &Gateway| {
-                finish_bucket_import(session, &find_import(gateway, &bucket).await?).await
+                finish_bucket_import(
+                    session,
+                    &find_import(gateway, &bucket).await?,
+                    trust_listing,
+                )
+                .await
             };
             session
                 .with_gateway(Fabric::Auto, master_keys.load(session)?, finish_import)
@@ -274,16 +284,13 @@ async fn verify_and_print(
         .compare_with_source(should_read_data, on_progress)
         .await
         .context("failed to compare the bucket with its source")?;
-    for VersionDiscrepancy {
-        key,
-        version_id,
-        reason,
-    } in comparison.problems.iter().chain(&comparison.warnings)
-    {
+    print_discrepancies(session, &comparison.problems);
+    print_discrepancies(session, &comparison.warnings);
+    for key in &comparison.keys_that_may_hide_others {
+        let key = escape_unprintable(key);
         outln!(
             session,
-            "{} (version {version_id}): {reason}",
-            escape_unprintable(key)
+            "{key}: while this key has a version, MinIO does not list objects below {key}/"
         );
     }
     session.print(summarize_comparison(&comparison));
@@ -305,7 +312,11 @@ fn summarize_comparison(comparison: &ImportComparison) -> String {
     )
 }
 
-async fn finish_bucket_import(session: &Session, import: &Import) -> Result<()> {
+async fn finish_bucket_import(
+    session: &Session,
+    import: &Import,
+    trusts_listing: bool,
+) -> Result<()> {
     let bucket_name = &import.bucket.name;
     let progress = import.current_pass_progress().await?;
     if !progress.copy_scan.is_done {
@@ -324,7 +335,12 @@ async fn finish_bucket_import(session: &Session, import: &Import) -> Result<()> 
     let comparison = verify_and_print(session, import, false).await?;
     if !comparison.has_no_problems() {
         bail!(
-            "the import into {bucket_name} is incomplete: run `tenfour import start` again to retry. If versions cannot be copied, delete them at the source, or end the import without them with `tenfour import cancel --forget-deletions`"
+            "the import into {bucket_name} is incomplete: follow the advice above, if any, and run `tenfour import start` again. If versions cannot be copied, delete them at the source, or end the import without them with `tenfour import cancel --forget-deletions`"
+        );
+    }
+    if !trusts_listing && !comparison.keys_that_may_hide_others.is_empty() {
+        bail!(
+            "the source may have objects that it does not list. To reveal them, delete all versions of the keys above at the source, and run `tenfour import start` again. If nothing is stored below those keys, pass --trust-listing"
         );
     }
     import.detach_from_source().await?;

@@ -3,6 +3,7 @@
 pub mod admin;
 pub mod check;
 pub mod config;
+mod discrepancies;
 pub mod generate;
 mod hosts;
 pub mod import;

@@ -7,7 +7,10 @@ use anyhow::{Context, Result, anyhow, bail};
 use serde_json::json;
 use std::path::PathBuf;
 use tenfour_kms::KeyManager;
+use tenfour_metadata_client::api::Config;
+use tenfour_ops::replication::ReplicationConfig;
 use tenfour_remote::client::{Endpoint, Method, RemoteClient, RemoteError};
+use tenfour_remote::import::ImportSettings;
 use tenfour_remote::remotes::Remote;
 use tenfour_types::level::REMOTE_STORES_LEVEL;
 
@@ -91,6 +94,14 @@ async fn add_remote(session: &Session, arguments: AddArguments) -> Result<()> {
             .transpose()?,
         ..Endpoint::new(&arguments.url, &arguments.region, &arguments.access_key)?
     };
+    if arguments.access_key.trim().is_empty() || arguments.secret_key.trim().is_empty() {
+        bail!("the remote's access key and secret key must not be empty");
+    }
+    if let Some(old_remote) = Remote::find(&config, remote_name)
+        && old_remote.endpoint != endpoint
+    {
+        check_may_redirect_buckets(session, &config, &old_remote)?;
+    }
     let key_manager =
         KeyManager::for_cluster(metadata.clone(), arguments.master_keys.load(session)?)?;
     let remote = Remote::new(
@@ -119,6 +130,33 @@ async fn add_remote(session: &Session, arguments: AddArguments) -> Result<()> {
     }
     outln!(session, "added the remote {remote_name} ({url})");
     session.set_result(json!({ "name": remote_name, "url": url }));
+    Ok(())
+}
+
+/// A changed endpoint receives the objects of the buckets that replicate to the remote, and supplies
+/// those of the buckets that import from it. Fails unless the caller could arrange that anyway.
+fn check_may_redirect_buckets(session: &Session, config: &Config, remote: &Remote) -> Result<()> {
+    const REPLICATION_ACTION: &str = "s3:PutReplicationConfiguration";
+    for name in remote.linked_buckets(config) {
+        let Some(bucket) = config.buckets.get(&name) else {
+            continue;
+        };
+        if ImportSettings::for_bucket(config, bucket.id)
+            .is_some_and(|import| import.remote == remote.name)
+        {
+            session.require_write_access(config, &name)?;
+        }
+        if ReplicationConfig::from_settings(&config.bucket_settings(bucket.id))
+            .is_some_and(|replication| replication.destination.remote == remote.name)
+            && !session
+                .caller_permissions()
+                .allows(config, REPLICATION_ACTION, &name, None)
+        {
+            bail!(
+                "the bucket {name} replicates to this remote, so changing more than its secret key needs {REPLICATION_ACTION} on that bucket"
+            );
+        }
+    }
     Ok(())
 }
 

@@ -26,8 +26,10 @@ use tenfour_daemon::table;
 use tenfour_gateway::{Gateway, GatewayConfig};
 use tenfour_kms::KeysConfig;
 use tenfour_metadata_client::Metadata;
+use tenfour_metadata_client::api::Config;
 use tenfour_ops::counters::RequestMetrics;
 use tenfour_rdma::Fabric;
+use tenfour_types::BucketName;
 use tokio::sync::OnceCell;
 
 /// Minimum interval between progress reports.
@@ -147,9 +149,24 @@ impl Session {
             ClusterAccess::Direct(_) => CallerPermissions {
                 is_root: true,
                 may_read_audit_log: true,
+                requester: None,
             },
-            ClusterAccess::Gateway(_, caller) => *caller,
+            ClusterAccess::Gateway(_, caller) => caller.clone(),
         }
+    }
+
+    /// Fails unless the caller may write objects to the bucket. A command that makes the cluster
+    /// do so on the caller's behalf must check this.
+    pub fn require_write_access(&self, config: &Config, bucket: &BucketName) -> Result<()> {
+        if !self
+            .caller_permissions()
+            .allows(config, "s3:PutObject", bucket, Some("*"))
+        {
+            bail!(
+                "this changes what is written to the bucket {bucket}, so it needs s3:PutObject on all of the bucket's objects"
+            );
+        }
+        Ok(())
     }
 
     pub fn is_in_gateway(&self) -> bool {

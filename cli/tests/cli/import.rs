@@ -276,7 +276,7 @@ fn minio_is_imported_while_clients_work_and_gateways_are_killed() {
         let verify_report =
             fixture.tenfour(&format!("import verify --read-data --bucket {bucket}"));
         assert!(verify_report["equal"].as_u64() > Some(0), "{verify_report}");
-        fixture.tenfour(&format!("import finish --bucket {bucket}"));
+        fixture.tenfour(&format!("import finish --trust-listing --bucket {bucket}"));
     }
     assert_eq!(fixture.tenfour("import status")["cancelled"], json!([]));
     fixture.tenfour("remote remove old");

@@ -1,17 +1,17 @@
-//! Tests bucket replication by running the scenarios in `replication.py`. The script starts its own
-//! clusters.
+//! Runs the scenarios in `replication.py` and `safeguards.py`. The scripts start their own clusters.
 
 use crate::common::{TestDirectory, find_python_tool, tenfour_binary};
 use crate::minio::MinioServer;
 use std::process::Command;
 
-fn run_scenario(scenario_args: &[&str]) {
+fn run_scenario(script: &str, scenario_args: &[&str]) {
     let Some(python) = find_python_tool("python") else {
         return;
     };
     let temp_dir = TestDirectory::new();
     let output = Command::new(python)
-        .arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/replication.py"))
+        .arg("-B")
+        .arg(format!("{}/tests/{script}", env!("CARGO_MANIFEST_DIR")))
         .arg(tenfour_binary())
         .arg(temp_dir.path())
         .args(scenario_args)
@@ -24,17 +24,30 @@ fn run_scenario(scenario_args: &[&str]) {
 
 #[test]
 fn replication_between_two_clusters_survives_faults_and_a_failover() {
-    run_scenario(&["two-clusters"]);
+    run_scenario("replication.py", &["two-clusters"]);
 }
 
 #[test]
 fn replication_into_minio_creates_no_duplicates() {
     if let Some(minio) = MinioServer::start() {
-        run_scenario(&[
-            "minio",
-            &minio.endpoint,
-            MinioServer::ACCESS_KEY,
-            MinioServer::SECRET_KEY,
-        ]);
+        run_scenario(
+            "replication.py",
+            &[
+                "minio",
+                &minio.endpoint,
+                MinioServer::ACCESS_KEY,
+                MinioServer::SECRET_KEY,
+            ],
+        );
     }
+}
+
+#[test]
+fn imports_and_replication_neither_lose_data_nor_bypass_permissions() {
+    run_scenario("safeguards.py", &["remotes"]);
+}
+
+#[test]
+fn gateway_works_behind_the_manuals_proxies_and_among_many_connections() {
+    run_scenario("safeguards.py", &["connections"]);
 }

@@ -8,18 +8,20 @@ use crate::errors;
 use crate::memory::{Memory, PythonMemory, readable_slice, writable_slice};
 use crate::parts::{Body, Upload};
 use crate::registrations::{IDLE_TIMEOUT, RegionSlice, RegistrationCache};
-use crate::waiting::{PendingShutdown, block_on_interruptibly, disconnect};
+use crate::waiting::{PendingShutdown, block_on_interruptibly, block_on_with_cleanup, disconnect};
 use pyo3::exceptions::PyBufferError;
 use pyo3::prelude::{PyResult, Python};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 use tenfour_client::native::{
     Buffer, Client, ClientConfig, Conditions, DeviceRegion, ETag, Error, Frozen, GetOptions, Got,
     HostMemory, HostRegion, ObjectHandle, ObjectInfo, PutOptions, Range, ReadMode, Refusal, Retry,
     Stored, Tag,
 };
 use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::time::timeout;
 
 /// Size of the first read of an object whose size is unknown. Most objects are smaller than this,
 /// so reading them takes one round trip.
@@ -31,6 +33,7 @@ const READ_RESTARTS_MAX: u32 = 5;
 pub const READ_ATTEMPTS: RangeInclusive<u32> = 0..=READ_RESTARTS_MAX;
 /// Maximum size of one GET; larger reads are split.
 const GET_BYTES_MAX: usize = 1 << 30;
+const INTERRUPTED_CALL_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// Error code for a destination buffer that is too small. The client generates it, not the gateway.
 pub const BUFFER_TOO_SMALL: &str = "BufferTooSmall";
 
@@ -46,6 +49,8 @@ pub struct ClientCore {
     /// Bytes of object data that this Python binding has copied. The Rust SDK counts its own copies
     /// separately.
     copied_bytes: AtomicU64,
+    /// Each object handle holds a clone.
+    pub open_handle_token: Arc<()>,
     runtime_handle: Handle,
     /// `None` after shutdown.
     runtime: Option<Runtime>,
@@ -129,6 +134,7 @@ impl ClientCore {
             zero_copy_min_bytes,
             part_bytes,
             copied_bytes,
+            open_handle_token: Arc::default(),
             runtime_handle,
             runtime,
         })
@@ -156,15 +162,26 @@ impl ClientCore {
     }
 
     /// Like `wait_for_result`, but for a call that writes into the caller's memory. If the wait is
-    /// interrupted, closes the connection, so that the gateway cannot write to that memory after
-    /// this method returns. Other calls on the connection then have to reconnect.
+    /// interrupted, the gateway must not write to that memory after this method returns.
+    ///
+    /// Closing the connection ensures that, but also releases the versions that open handles pin.
+    /// So if there are any, the call first gets `INTERRUPTED_CALL_GRACE_PERIOD` to end by itself.
     pub fn wait_or_disconnect<T: Send, C: Future<Output = Result<T, Error>>>(
         &self,
         py: Python<'_>,
         call: impl FnOnce() -> C + Send,
     ) -> PyResult<Result<T, Error>> {
-        self.wait_for_result(py, call).inspect_err(|_| {
-            py.detach(|| disconnect(&self.runtime_handle, &self.client));
+        block_on_with_cleanup(py, &self.runtime_handle, call, |call_future| {
+            let has_open_handles = Arc::strong_count(&self.open_handle_token) > 1;
+            let has_ended = self.runtime_handle.block_on(async move {
+                has_open_handles
+                    && timeout(INTERRUPTED_CALL_GRACE_PERIOD, call_future)
+                        .await
+                        .is_ok()
+            });
+            if !has_ended {
+                disconnect(&self.runtime_handle, &self.client);
+            }
         })
     }
 

@@ -23,12 +23,17 @@ const COPY_UNDER_GIL_BYTES_MAX: u64 = 64 << 10;
 pub struct NativeHandle {
     handle: ObjectHandle,
     client: Py<NativeClient>,
+    _open_handle_token: Option<Arc<()>>,
 }
 
 impl NativeHandle {
     fn new(client: &Bound<'_, NativeClient>, handle: ObjectHandle) -> Self {
-        let client = client.clone().unbind();
-        Self { handle, client }
+        let core = client.get().core(client.py());
+        Self {
+            handle,
+            client: client.clone().unbind(),
+            _open_handle_token: core.ok().map(|core| core.open_handle_token.clone()),
+        }
     }
 
     fn core(&self, py: Python<'_>) -> PyResult<Arc<ClientCore>> {

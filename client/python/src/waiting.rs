@@ -13,7 +13,7 @@ use pyo3::exceptions::PyInterruptedError;
 use pyo3::prelude::{Bound, Py, PyAny, PyAnyMethods as _, PyResult, Python, pyclass, pymethods};
 use std::cell::RefCell;
 use std::future::pending;
-use std::pin::pin;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tenfour_client::native::{Client, Error};
@@ -65,22 +65,32 @@ impl Cancellation {
 /// Runs the future that `call` returns on this thread, with the GIL released. Returns early if it
 /// is cancelled, or if a Python signal handler raises an exception. Signal handlers run outside the
 /// Tokio runtime's `block_on`, so they may make SDK calls of their own.
-#[allow(
-    clippy::redundant_closure_for_method_calls,
-    reason = "passing the method directly does not compile: it is not generic over all lifetimes"
-)]
 pub fn block_on_interruptibly<T: Send, C: Future<Output = Result<T, Error>>>(
     py: Python<'_>,
     runtime_handle: &Handle,
     call: impl FnOnce() -> C + Send,
+) -> PyResult<Result<T, Error>> {
+    block_on_with_cleanup(py, runtime_handle, call, |_| {})
+}
+
+/// Like `block_on_interruptibly`, but passes the future of an interrupted call to `clean_up`.
+#[allow(
+    clippy::redundant_closure_for_method_calls,
+    reason = "passing the method directly does not compile: it is not generic over all lifetimes"
+)]
+pub fn block_on_with_cleanup<T: Send, C: Future<Output = Result<T, Error>>>(
+    py: Python<'_>,
+    runtime_handle: &Handle,
+    call: impl FnOnce() -> C + Send,
+    clean_up: impl FnOnce(Pin<Box<C>>) + Send,
 ) -> PyResult<Result<T, Error>> {
     let cancel_signal = CANCEL_SIGNAL.with_borrow(Option::clone);
     py.detach(|| {
         // Enter the runtime context, so that an interrupted call's future can spawn cleanup tasks
         // when it is dropped.
         let _runtime_guard = runtime_handle.enter();
-        let mut call_future = pin!(call());
-        loop {
+        let mut call_future = Box::pin(call());
+        let interruption = loop {
             let wait_once = async {
                 tokio::select! {
                     biased;
@@ -91,12 +101,16 @@ pub fn block_on_interruptibly<T: Send, C: Future<Output = Result<T, Error>>>(
             match runtime_handle.block_on(wait_once) {
                 Some(Ok(result)) => return Ok(result),
                 Some(Err(_)) => {}
-                None => return Err(PyInterruptedError::new_err("the call was cancelled")),
+                None => break PyInterruptedError::new_err("the call was cancelled"),
             }
             // Acquiring the GIL (`try_attach`) fails only while the interpreter is exiting, when no
             // signals need handling.
-            Python::try_attach(|py| py.check_signals()).unwrap_or(Ok(()))?;
-        }
+            if let Some(Err(exception)) = Python::try_attach(|py| py.check_signals()) {
+                break exception;
+            }
+        };
+        clean_up(call_future);
+        Err(interruption)
     })
 }
 

@@ -741,6 +741,19 @@ def an_interrupted_call_leaves_memory_alone(world):
             eventually("the source is let go", lambda it=source: is_let_go(it))
 
 
+@check
+def an_interrupted_read_keeps_the_versions_of_handles(world):
+    with world.client("tcp") as client:
+        client.put_object(BUCKET, "pinned", b"old")
+        with client.open(BUCKET, "pinned") as handle:
+            client.put_object(BUCKET, "pinned", b"new")
+            gateway = world.cluster.gateway()
+            with Stopped(gateway):
+                threading.Timer(1.5, os.kill, (gateway, signal.SIGCONT)).start()
+                interrupted(client.get_object_into, BUCKET, "pinned", bytearray(3))
+            assert handle.read() == b"old"
+
+
 def interrupted(call, *arguments):
     """Interrupts a call after half a second; how long it took to end."""
     timer = threading.Timer(0.5, os.kill, (os.getpid(), signal.SIGINT))

@@ -161,10 +161,51 @@ pub struct CommonConfig {
 
 /// The S3 access key and secret key stored in a `credentials` file.
 #[derive(Clone, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(try_from = "UncheckedCredentials")]
 pub struct Credentials {
     pub access_key: String,
     pub secret_key: String,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct UncheckedCredentials {
+    access_key: String,
+    secret_key: String,
+}
+
+impl TryFrom<UncheckedCredentials> for Credentials {
+    type Error = anyhow::Error;
+
+    fn try_from(unchecked: UncheckedCredentials) -> Result<Self> {
+        Self::new(&unchecked.access_key, &unchecked.secret_key)
+    }
+}
+
+impl Credentials {
+    /// Fails unless both keys have only characters that are safe in SigV4 headers and URLs.
+    pub fn new(access_key: &str, secret_key: &str) -> Result<Self> {
+        let is_allowed =
+            |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
+        if !(3..=128).contains(&access_key.len()) || !access_key.bytes().all(is_allowed) {
+            anyhow::bail!("the access key must be 3 to 128 letters, digits, '-', '_' or '.'");
+        }
+        validate_secret_key(secret_key)?;
+        Ok(Self {
+            access_key: access_key.to_owned(),
+            secret_key: secret_key.to_owned(),
+        })
+    }
+}
+
+/// Checks that a secret key is usable with SigV4.
+pub fn validate_secret_key(secret_key: &str) -> Result<()> {
+    if !(8..=128).contains(&secret_key.len())
+        || !secret_key.bytes().all(|byte| byte.is_ascii_graphic())
+    {
+        anyhow::bail!("the secret key must be 8 to 128 printable ASCII characters, without spaces");
+    }
+    Ok(())
 }
 
 impl std::fmt::Debug for Credentials {
@@ -179,8 +220,29 @@ impl std::fmt::Debug for Credentials {
 pub fn read_toml_file<T: DeserializeOwned>(path: &Path) -> Result<T> {
     let text = std::fs::read_to_string(path)
         .with_context(|| format!("failed to read {}", path.display()))?;
-    toml::from_str(strip_bom(&text))
+    let text = strip_bom(&text);
+    toml::from_str(text)
+        .map_err(|error| describe_without_values(&error, text))
         .with_context(|| format!("{} is not a valid configuration", path.display()))
+}
+
+/// Describes a TOML error by its line number. The library's own text quotes the line, which may hold
+/// a secret, and would be logged at every start.
+fn describe_without_values(error: &toml::de::Error, text: &str) -> anyhow::Error {
+    let message = match error.message().split_once(", expected ") {
+        Some((found, expected)) if found.starts_with("invalid ") => format!("expected {expected}"),
+        _ => error.message().trim().replace('\n', ": "),
+    };
+    match error
+        .span()
+        .filter(|span| *span != (0..0))
+        .and_then(|span| text.get(..span.start))
+    {
+        Some(earlier_text) => {
+            anyhow::anyhow!("line {}: {message}", earlier_text.matches('\n').count() + 1)
+        }
+        None => anyhow::anyhow!(message),
+    }
 }
 
 /// Removes the byte order mark that some editors write at the start of a file.

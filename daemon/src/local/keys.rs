@@ -129,7 +129,7 @@ pub fn create_master_key(file: &Path) -> Result<()> {
 }
 
 /// Validates the root user's credentials. The access key and secret key must be given together or
-/// not at all, and may contain only characters that are safe in SigV4 headers and URLs.
+/// not at all.
 pub fn validate_root_credentials(
     access_key: Option<&str>,
     secret_key: Option<&str>,
@@ -142,25 +142,7 @@ pub fn validate_root_credentials(
              or neither"
         ),
     };
-    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
-    if !(3..=128).contains(&access_key.len()) || !access_key.bytes().all(is_allowed) {
-        bail!("the access key must be 3 to 128 letters, digits, '-', '_' or '.'");
-    }
-    validate_secret_key(secret_key)?;
-    Ok(Some(Credentials {
-        access_key: access_key.to_owned(),
-        secret_key: secret_key.to_owned(),
-    }))
-}
-
-/// Checks that a secret key is usable with SigV4.
-pub fn validate_secret_key(secret_key: &str) -> Result<()> {
-    if !(8..=128).contains(&secret_key.len())
-        || !secret_key.bytes().all(|byte| byte.is_ascii_graphic())
-    {
-        bail!("the secret key must be 8 to 128 printable ASCII characters, without spaces");
-    }
-    Ok(())
+    Credentials::new(access_key, secret_key).map(Some)
 }
 
 #[cfg(test)]

@@ -8,7 +8,6 @@ use hyper::StatusCode;
 use std::convert::Infallible;
 use std::future::pending;
 use tenfour_types::HostPort;
-use tokio::net::TcpListener;
 use tokio::sync::watch;
 
 /// The reason that a node or a metadata replica is not ready.
@@ -71,9 +70,8 @@ impl Readiness {
             let error_context =
                 || format!("failed to listen on {address} (the `ready_listen` option)");
             let socket_address = resolve_listen_address(address).with_context(error_context)?;
-            let listener = TcpListener::bind(socket_address)
-                .await
-                .with_context(error_context)?;
+            let listener =
+                tenfour_rdma::listen_on_tcp(socket_address).with_context(error_context)?;
             let respond = async || match &*self.0.borrow() {
                 Ok(()) => text_response(StatusCode::OK, "ready\n"),
                 Err(reason) => text_response(

@@ -175,6 +175,25 @@ fn build_request_frame(sequence: u64, operation: &Operation) -> (Frame, Payload)
     }
 }
 
+/// Listens with the longest queue that the kernel allows (`net.core.somaxconn`). The default of 128
+/// overflows when a job's workers all connect at once.
+///
+/// On a host without IPv6, `[::]` means `0.0.0.0`, so that one configuration suits every host.
+pub fn listen_on_tcp(mut address: std::net::SocketAddr) -> io::Result<tokio::net::TcpListener> {
+    use tokio::net::TcpSocket;
+    let socket = match address.is_ipv6().then(TcpSocket::new_v6) {
+        None => TcpSocket::new_v4()?,
+        Some(Err(_)) if address.ip().is_unspecified() => {
+            address.set_ip(std::net::Ipv4Addr::UNSPECIFIED.into());
+            TcpSocket::new_v4()?
+        }
+        Some(socket) => socket?,
+    };
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(i32::MAX.unsigned_abs())
+}
+
 /// Sets the socket options that every TCP stream within the cluster uses: `TCP_NODELAY`, and the
 /// timeouts that detect a dead or unreachable peer.
 pub fn configure_socket(stream: &TcpStream) -> io::Result<()> {

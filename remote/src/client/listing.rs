@@ -1,9 +1,9 @@
 //! Lists the objects and versions of a bucket in another S3 store (a remote).
 
-use super::{Method, RemoteClient, RemoteError, invalid_response};
+use super::{Method, RemoteClient, RemoteError, Response, invalid_response};
 use std::cmp::Reverse;
 use tenfour_ops::conditions::parse_etag;
-use tenfour_ops::dates::parse_iso_date;
+use tenfour_ops::dates::{parse_http_date, parse_iso_date};
 use tenfour_ops::listing::IMPORT_HEADER;
 use tenfour_outbound::percent::percent_decode;
 use tenfour_types::ETag;
@@ -54,6 +54,24 @@ pub struct ListedVersion {
     pub modified_ms: u64,
 }
 
+impl ListedVersion {
+    /// Describes a key's current version. Returns `None` if the response is not that of an object.
+    pub fn from_head_response(key: &str, response: &Response) -> Option<Self> {
+        Some(Self {
+            key: key.to_owned(),
+            version_id: response
+                .header("x-amz-version-id")
+                .unwrap_or("null")
+                .to_owned(),
+            is_latest: true,
+            is_delete_marker: false,
+            size: response.header("content-length")?.parse().ok()?,
+            etag: Some(parse_etag(response.header("etag")?.trim_matches('"'))?),
+            modified_ms: parse_http_date(response.header("last-modified")?)?,
+        })
+    }
+}
+
 impl RemoteClient {
     /// Lists one page, with ListObjectVersions or ListObjectsV2.
     pub async fn list(&self, bucket: &str, query: &ListQuery) -> Result<ListingPage, RemoteError> {
@@ -81,13 +99,9 @@ impl RemoteClient {
         for (name, value) in &query.continuation_params {
             request = request.query(name, value);
         }
-        let page = parse_listing(
-            &request.send().await?.read_text().await?,
-            query.with_versions,
-        )
-        .ok_or_else(|| {
-            invalid_response("the XML of the bucket listing is malformed or incomplete")
-        })?;
+        let page = parse_listing(&request.fetch_text().await?.1, query.with_versions).ok_or_else(
+            || invalid_response("the XML of the bucket listing is malformed or incomplete"),
+        )?;
         if !page.continuation_params.is_empty()
             && page.continuation_params == query.continuation_params
         {
@@ -148,15 +162,40 @@ fn parse_listing(xml: &str, with_versions: bool) -> Option<ListingPage> {
             .cmp(&b.key)
             .then(newest_first_rank(a).cmp(&newest_first_rank(b)))
     });
-    let common_prefixes =
-        element_contents(xml, "CommonPrefixes").map(|entry| decode_key(entry, "Prefix"));
+    let common_prefixes: Vec<String> = element_contents(xml, "CommonPrefixes")
+        .map(|entry| decode_key(entry, "Prefix"))
+        .collect::<Option<_>>()?;
     let mut continuation_params = Vec::new();
     match element_text(xml, "IsTruncated")?.as_str() {
         "false" => {}
         _ if with_versions => {
-            continuation_params.push(("key-marker", decode_key(xml, "NextKeyMarker")?));
-            let version_id_marker =
-                element_text(xml, "NextVersionIdMarker").filter(|id| !id.is_empty());
+            // The next page must connect to this one. Some stores do not encode the marker although
+            // they encode keys, so accept it only in a form that names this page's last entry.
+            let last_key = versions.last().map(|version| &version.key);
+            let last_entry = last_key.max(common_prefixes.last());
+            let connects = |marker: &String| {
+                last_entry.is_none_or(|entry| {
+                    let suffix = marker.strip_prefix(entry.as_str());
+                    suffix.is_some_and(|text| text.is_empty() || text.starts_with("[minio_cache"))
+                })
+            };
+            let markers = [
+                decode_key(xml, "NextKeyMarker"),
+                element_text(xml, "NextKeyMarker"),
+            ];
+            let (key_marker, version_id_marker) = match markers.into_iter().flatten().find(connects)
+            {
+                Some(marker) => (marker, element_text(xml, "NextVersionIdMarker")),
+                None => {
+                    let last_version = versions.last().filter(|_| last_key == last_entry);
+                    (
+                        last_entry?.clone(),
+                        last_version.map(|version| version.version_id.clone()),
+                    )
+                }
+            };
+            continuation_params.push(("key-marker", key_marker));
+            let version_id_marker = version_id_marker.filter(|id| !id.is_empty());
             continuation_params.extend(version_id_marker.map(|id| ("version-id-marker", id)));
         }
         _ => continuation_params.push((
@@ -166,7 +205,7 @@ fn parse_listing(xml: &str, with_versions: bool) -> Option<ListingPage> {
     }
     Some(ListingPage {
         versions,
-        common_prefixes: common_prefixes.collect::<Option<_>>()?,
+        common_prefixes,
         continuation_params,
     })
 }
@@ -209,6 +248,37 @@ mod tests {
             &VERSIONS_PAGE_XML.replace(">3<", ">x<"),
         ] {
             assert_eq!(parse_listing(xml, true), None, "{xml}");
+        }
+    }
+
+    #[test]
+    fn next_page_starts_after_the_last_entry_whatever_the_marker_says() {
+        for (marker, expected_key, expected_id) in [
+            ("a%2Bb%2541", "a+b%41", "next"),
+            ("a+b%41", "a+b%41", "next"),
+            (
+                "a%2Bb%2541[minio_cache:v2]",
+                "a+b%41[minio_cache:v2]",
+                "next",
+            ),
+            ("zebra", "a+b%41", "last"),
+            ("", "a+b%41", "last"),
+        ] {
+            let xml = format!(
+                "<ListVersionsResult><EncodingType>url</EncodingType><IsTruncated>true</IsTruncated>\
+                 <NextKeyMarker>{marker}</NextKeyMarker><NextVersionIdMarker>next</NextVersionIdMarker>\
+                 <Version><Key>a%2Bb%2541</Key><VersionId>last</VersionId><Size>1</Size>\
+                 <LastModified>2025-01-01T00:00:00.000Z</LastModified></Version></ListVersionsResult>"
+            );
+            let expected = [
+                ("key-marker", expected_key),
+                ("version-id-marker", expected_id),
+            ];
+            assert_eq!(
+                parse_listing(&xml, true).unwrap().continuation_params,
+                expected.map(|(name, value)| (name, value.to_owned())),
+                "{marker}"
+            );
         }
     }
 }

@@ -5,10 +5,15 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use tenfour_ops::attributes::{self, STORAGE_CLASS_HEADER};
 use tenfour_ops::conditions::parse_etag;
+use tenfour_ops::encryption::request_headers::{ENCRYPTION_CONTEXT_HEADER, KMS_KEY_ID_HEADER};
 use tenfour_ops::headers::{USER_METADATA_PREFIX, is_stored};
 use tenfour_ops::{checksum, encoded_words};
 use tenfour_types::xml::{element_contents, element_text, has_complete_root};
 use tenfour_types::{Attributes, Checksum, ChecksumKind, ETag, Headers};
+
+const TAG_COUNT_HEADER: &str = "x-amz-tagging-count";
+/// The stores that are known to send `TAG_COUNT_HEADER` with every GET of a tagged object.
+const SERVERS_THAT_COUNT_TAGS: [&str; 3] = ["tenfour", "AmazonS3", "MinIO"];
 
 /// An object's metadata, parsed from the headers of a GET or HEAD response.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -20,10 +25,36 @@ pub struct ObjectHead {
     /// Retention, legal hold and storage class. The tags are empty until they are fetched with a
     /// separate request.
     pub attributes: Attributes,
+    /// False only if the response shows that the object has no tags.
     pub has_tags: bool,
     /// Empty unless the request had `x-amz-checksum-mode: ENABLED`.
     pub checksums: Vec<Checksum>,
     pub is_encrypted: bool,
+    /// The SSE-KMS key and context, with the key's id in place of its ARN.
+    pub kms_encryption: Option<KmsEncryption>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct KmsEncryption {
+    pub key_id: String,
+    /// JSON text.
+    pub context: Option<String>,
+}
+
+impl KmsEncryption {
+    fn parse(response: &Response) -> Option<Self> {
+        let key_arn = response.header(KMS_KEY_ID_HEADER)?;
+        let context = response
+            .header(ENCRYPTION_CONTEXT_HEADER)
+            .and_then(|text| BASE64.decode(text).ok());
+        Some(Self {
+            key_id: key_arn
+                .split_once(":key/")
+                .map_or(key_arn, |(_, id)| id)
+                .to_owned(),
+            context: context.and_then(|json| String::from_utf8(json).ok()),
+        })
+    }
 }
 
 impl ObjectHead {
@@ -66,11 +97,15 @@ impl ObjectHead {
                 .and_then(|etag| parse_etag(etag.trim_matches('"'))),
             headers,
             attributes,
-            has_tags: response
-                .header("x-amz-tagging-count")
-                .is_some_and(|count| count != "0"),
+            has_tags: match response.header(TAG_COUNT_HEADER) {
+                Some(count) => count != "0",
+                None => !response
+                    .header("server")
+                    .is_some_and(|name| SERVERS_THAT_COUNT_TAGS.contains(&name)),
+            },
             checksums: checksums.collect(),
             is_encrypted: response.header("x-amz-server-side-encryption").is_some(),
+            kms_encryption: KmsEncryption::parse(response),
         })
     }
 }
@@ -104,7 +139,16 @@ impl RemoteClient {
             .request(Method::GET, bucket, key)
             .query("tagging", "")
             .optional_query("versionId", version_id);
-        let xml = request.send().await?.read_text().await?;
+        let xml = match request.fetch_text().await {
+            // The store does not support tags.
+            Err(error) if matches!(error.status(), Some(405 | 501)) => return Ok(Vec::new()),
+            Err(RemoteError::ErrorResponse { code, .. })
+                if matches!(code.as_str(), "NoSuchTagSet" | "NotImplemented") =>
+            {
+                return Ok(Vec::new());
+            }
+            result => result?.1,
+        };
         if !has_complete_root(&xml, "Tagging") {
             return Err(invalid_response(
                 "the XML of the GetObjectTagging response is malformed or incomplete",

@@ -11,11 +11,12 @@
 
 use super::history::SourceVersion;
 use super::pace::TransferLimiter;
-use super::{CleanupAuthorizer, Import, ImportError};
+use super::{CleanupAuthorizer, Import, ImportError, Role};
 use crate::client::{Method, ObjectHead, RemoteClient, RemoteError, Request, Response};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
+use tenfour_kms::EncryptionRequest;
 use tenfour_metadata_client::api::{IndexCommand, Precondition};
 use tenfour_ops::checksum::{self, ChecksumHasher, MultiChecksumHasher};
 use tenfour_ops::encryption::WriteEncryption;
@@ -36,6 +37,20 @@ const CONCURRENT_PARTS: usize = 4;
 /// Internal header that marks a multipart upload as created by the import's background job, rather
 /// than on behalf of a client request. It is not stored with the completed object.
 pub(super) const JOB_HEADER: &str = "x-tenfour-job";
+
+/// Size of the ranges in which a large object is read, if its own parts cannot be guessed.
+const RANGE_BYTES: u64 = 256 << 20;
+
+/// How a multipart copy reads its parts from the source.
+#[derive(Clone, Copy)]
+enum PartSource<'a> {
+    /// The object's parts, by their numbers. Holds the number of parts.
+    Numbers(u32),
+    /// The `Range` header of each of the object's parts.
+    OriginalRanges(&'a [String]),
+    /// The `Range` headers of parts that may differ from those of the object.
+    OwnRanges(&'a [String]),
+}
 
 /// One version of an object at the source, with the client needed to read or copy it.
 pub(super) struct SourceObject<'a> {
@@ -85,10 +100,8 @@ impl SourceObject<'_> {
         let result = self.fetch_tags_if_any(head).await;
         head.has_tags = !head.attributes.tags.is_empty();
         match result {
-            // These statuses mean that the source does not support tags.
-            Err(error) if !had_tag_count && matches!(error.status(), Some(400 | 405 | 501)) => {
-                Ok(())
-            }
+            // The source does not support tags.
+            Err(error) if !had_tag_count && error.status() == Some(400) => Ok(()),
             result => result,
         }
     }
@@ -116,17 +129,26 @@ impl SourceObject<'_> {
                 Ok(())
             }
             Some(part_count) if self.can_read_parts(part_count).await? => {
-                match self.copy_parts(part_count, &[], limiter).await {
+                match self
+                    .copy_parts(PartSource::Numbers(part_count), limiter)
+                    .await
+                {
                     // MinIO cannot serve every part by number if the original upload skipped some
                     // part numbers. Fall back to byte ranges.
                     Err(ImportError::Source(error)) if error.status() == Some(416) => {
-                        let range_headers = self.fetch_part_ranges(part_count).await?;
-                        self.copy_parts(part_count, &range_headers, limiter).await
+                        match self.fetch_part_ranges(part_count).await {
+                            Ok(ranges) => {
+                                self.copy_parts(PartSource::OriginalRanges(&ranges), limiter)
+                                    .await
+                            }
+                            Err(error) if error.is_transient() => Err(error.into()),
+                            Err(_) => self.copy_without_part_reads(limiter).await,
+                        }
                     }
                     result => result,
                 }
             }
-            _ => self.copy_with_single_put(limiter).await,
+            _ => self.copy_without_part_reads(limiter).await,
         };
         match result {
             Err(ImportError::Local(
@@ -143,12 +165,24 @@ impl SourceObject<'_> {
         if part_count == 1 || part_count > PARTS_MAX {
             return Ok(part_count == 1);
         }
-        let response = self
+        let request = self
             .conditional_request(Method::HEAD)
-            .query("partNumber", "1")
-            .send()
-            .await?;
-        Ok(content_length(&response)? < self.version.size)
+            .query("partNumber", "1");
+        match request.send().await {
+            Ok(response) => Ok(content_length(&response)? < self.version.size),
+            Err(error) if matches!(error.status(), Some(400 | 405 | 416 | 501)) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn copy_without_part_reads(&self, limiter: &TransferLimiter) -> Result<(), ImportError> {
+        if self.version.size <= PUT_BYTES_MAX {
+            return self.copy_with_single_put(limiter).await;
+        }
+        let part_count = self.version.etag.and_then(|etag| etag.parts);
+        let ranges = split_into_ranges(self.version.size, part_count);
+        self.copy_parts(PartSource::OwnRanges(&ranges), limiter)
+            .await
     }
 
     /// Calls GetObjectAttributes, and returns a `Range` header value for each part.
@@ -158,7 +192,7 @@ impl SourceObject<'_> {
             .query("attributes", "")
             .header("x-amz-object-attributes", "ObjectParts")
             .header("x-amz-max-parts", &PARTS_MAX.to_string());
-        let xml = request.send().await?.read_text().await?;
+        let (_, xml) = request.fetch_text().await?;
         let mut part_end = 0_u64;
         let range_headers: Option<Vec<String>> = element_contents(&xml, "Part")
             .map(|part| {
@@ -202,12 +236,22 @@ impl SourceObject<'_> {
         head: &ObjectHead,
     ) -> Result<(Headers, WriteEncryption), ImportError> {
         let mut headers = validated_headers(head)?;
-        let encryption = WriteEncryption::for_copy_from_remote(
-            &*self.import.backend,
-            &self.import.bucket.name,
-            head.is_encrypted,
-        )
-        .await?;
+        let (backend, bucket_name) = (&*self.import.backend, &self.import.bucket.name);
+        let encryption = match &head.kms_encryption {
+            // Use the key of the same name, so that a restriction of that key still applies.
+            Some(original) if self.import.role == Role::Failback => {
+                let request = EncryptionRequest::SseKms {
+                    key_id: Some(original.key_id.clone()),
+                    encryption_context: original.context.clone(),
+                    is_bucket_key_enabled: false,
+                };
+                WriteEncryption::with_new_data_key(backend, bucket_name, Some(request)).await?
+            }
+            _ => {
+                WriteEncryption::for_copy_from_remote(backend, bucket_name, head.is_encrypted)
+                    .await?
+            }
+        };
         encryption.add_to_headers(&mut headers);
         self.version_identity().add_to_headers(&mut headers);
         Ok((headers, encryption))
@@ -222,11 +266,6 @@ impl SourceObject<'_> {
     }
 
     async fn copy_with_single_put(&self, limiter: &TransferLimiter) -> Result<(), ImportError> {
-        if self.version.size > PUT_BYTES_MAX {
-            return Err(ImportError::Rejected(
-                "the object is larger than 5 GiB and cannot be read in parts; re-upload it to the source as a multipart upload".to_owned(),
-            ));
-        }
         let _permit = limiter.reserve_memory(self.version.size).await;
         let response = self.conditional_request(Method::GET).send().await?;
         let mut head = ObjectHead::parse(&response)?;
@@ -267,18 +306,22 @@ impl SourceObject<'_> {
         })
     }
 
-    /// Copies the object as a multipart upload. `range_headers` holds the `Range` header of each
-    /// part. If it is empty, the parts are requested by number.
+    /// Copies the object as a multipart upload.
     async fn copy_parts(
         &self,
-        part_count: u32,
-        range_headers: &[String],
+        part_source: PartSource<'_>,
         limiter: &TransferLimiter,
     ) -> Result<(), ImportError> {
+        let (part_count, range_headers) = match part_source {
+            PartSource::Numbers(part_count) => (part_count, &[][..]),
+            PartSource::OriginalRanges(ranges) | PartSource::OwnRanges(ranges) => {
+                (ranges.len() as u32, ranges)
+            }
+        };
         let head = self.fetch_head_and_tags().await?;
         let (headers, encryption) = self.prepare_headers_and_encryption(&head).await?;
         let mut upload_headers = headers.clone();
-        if self.import.is_background_job {
+        if self.import.role == Role::BackgroundJob {
             upload_headers
                 .0
                 .push((JOB_HEADER.to_owned(), "1".to_owned()));
@@ -301,7 +344,14 @@ impl SourceObject<'_> {
         let upload_id = upload_id
             .into_inner()
             .ok_or_else(|| OpError::unexpected_response("CreateUpload"))?;
-        let expected_digests = self.expected_digests(&head);
+        let mut expected_digests = self.expected_digests(&head);
+        if matches!(part_source, PartSource::OwnRanges(_)) {
+            // Of the source's digests, only CRC-64/NVME never depends on the part boundaries.
+            expected_digests.is_etag_md5 = false;
+            expected_digests
+                .checksums
+                .retain(|checksum| checksum.kind == ChecksumKind::Crc64Nvme);
+        }
         let result = async {
             let parts: Vec<_> = futures::stream::iter(1..=part_count)
                 .map(|part_number| {
@@ -529,6 +579,24 @@ pub(super) fn validated_headers(head: &ObjectHead) -> Result<Headers, ImportErro
     Ok(headers)
 }
 
+/// Returns the `Range` headers in which to read a large object. If its `part_count` parts can have
+/// been a whole number of MiB each, as most tools make them, uses those. The ETag can then be
+/// recomputed, which saves a second read.
+fn split_into_ranges(size: u64, part_count: Option<u32>) -> Vec<String> {
+    let guess_part_bytes = |count: u32| {
+        let bytes = size.div_ceil(count.into()).next_multiple_of(1 << 20);
+        (bytes <= PUT_BYTES_MAX && size.div_ceil(bytes) == u64::from(count)).then_some(bytes)
+    };
+    let range_bytes = part_count
+        .filter(|count| (1..=PARTS_MAX).contains(count))
+        .and_then(guess_part_bytes)
+        .unwrap_or_else(|| size.div_ceil(PARTS_MAX.into()).max(RANGE_BYTES));
+    (0..size)
+        .step_by(range_bytes as usize)
+        .map(|start| format!("bytes={start}-{}", size.min(start + range_bytes) - 1))
+        .collect()
+}
+
 fn content_length(response: &Response) -> Result<u64, RemoteError> {
     let length = response
         .header("content-length")
@@ -603,7 +671,7 @@ impl ExpectedDigests {
                 (candidate.kind, &candidate.value) == (expected.kind, &expected.value)
             }) {
                 Some(checksum) => matching_checksums.push(checksum.clone()),
-                None if expected.parts.is_some() && !has_same_part_count => {}
+                None if expected.parts.is_some() && expected.parts != computed_etag.parts => {}
                 None => return Err(mismatch_error(checksum::name(expected.kind))),
             }
         }
@@ -803,5 +871,19 @@ mod tests {
                 .map(|(_, is_verified)| is_verified);
             assert_eq!(outcome, expected_outcome, "{source_etag} {is_etag_md5}");
         }
+    }
+
+    #[test]
+    fn large_objects_are_split_at_their_likely_part_boundaries() {
+        let ranges = split_into_ranges((6 << 30) + 5, Some(385));
+        assert_eq!(
+            (ranges.len(), ranges[0].as_str()),
+            (385, "bytes=0-16777215")
+        );
+        assert_eq!(ranges[384], "bytes=6442450944-6442450948");
+        for part_count in [None, Some(1), Some(9999)] {
+            assert_eq!(split_into_ranges(6 << 30, part_count).len(), 24);
+        }
+        assert_eq!(split_into_ranges(5 << 40, None).len(), 10_000);
     }
 }

@@ -2,7 +2,8 @@
 //! local version id. A key's history is the list of all its versions and delete markers.
 
 use super::{Import, ImportError};
-use crate::client::{ListQuery, ListedVersion, ListingPage, RemoteError};
+use crate::client::{ListQuery, ListedVersion, ListingPage, Method, RemoteError};
+use tenfour_types::bugs::{self, Bug};
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{ETag, ForeignId, ObjectKey, VersionId};
 
@@ -124,6 +125,9 @@ pub(super) struct SourceScan<'a> {
     /// Versions of the last key seen. They are held back, because the next page may have more
     /// versions of that key.
     pending_versions: Vec<ListedVersion>,
+    /// The last key that `query` has returned.
+    last_listed_key: Option<String>,
+    page_count: u64,
 }
 
 impl<'a> SourceScan<'a> {
@@ -138,6 +142,8 @@ impl<'a> SourceScan<'a> {
             later_queries: later_queries.into_iter(),
             start_after,
             pending_versions: Vec::new(),
+            last_listed_key: None,
+            page_count: 0,
         }
     }
 
@@ -158,10 +164,20 @@ impl<'a> SourceScan<'a> {
     pub(super) async fn next_page(&mut self) -> Result<SourcePage, ImportError> {
         loop {
             let ListingPage {
-                versions,
+                mut versions,
                 mut common_prefixes,
                 continuation_params,
             } = self.import.list_source(&self.query).await?;
+            self.check_order(&versions)?;
+            self.page_count += 1;
+            if bugs::is_planted(Bug::ListingPageSkipped) && self.page_count == 2 {
+                versions.clear();
+            }
+            versions.retain(|version| {
+                !self
+                    .pending_versions
+                    .ends_with(std::slice::from_ref(version))
+            });
             let is_after_start =
                 |key: &String| self.start_after.as_ref().is_none_or(|after| key > after);
             common_prefixes.retain(is_after_start);
@@ -175,7 +191,7 @@ impl<'a> SourceScan<'a> {
             let is_last_page = is_query_done && self.later_queries.as_slice().is_empty();
             self.query.continuation_params = continuation_params;
             if is_query_done && let Some(next_query) = self.later_queries.next() {
-                self.query = next_query;
+                (self.query, self.last_listed_key) = (next_query, None);
             }
             if !is_query_done
                 && self.query.with_versions
@@ -219,17 +235,70 @@ impl<'a> SourceScan<'a> {
             return Ok(page);
         }
     }
+
+    /// Fails if a page starts before the previous one ended. A scan that is resumed after a key
+    /// would miss objects in such a source.
+    fn check_order(&mut self, versions: &[ListedVersion]) -> Result<(), RemoteError> {
+        let (Some(first), Some(last)) = (versions.first(), versions.last()) else {
+            return Ok(());
+        };
+        match self.last_listed_key.replace(last.key.clone()) {
+            Some(previous_key) if first.key < previous_key && self.query.delimiter.is_none() => {
+                Err(RemoteError::InvalidResponse(format!(
+                    "the bucket listing is not sorted: {:?} follows {previous_key:?}",
+                    first.key
+                )))
+            }
+            _ => Ok(()),
+        }
+    }
 }
 
 impl Import {
-    /// Returns one key's history, which is empty if the source does not have the key.
-    ///
-    /// S3 cannot list a single key, so this uses the key as the listing prefix. The key's own
-    /// versions then come first in the listing.
+    /// Returns the history to import for one key. It is empty if the source does not have the key.
     pub(super) async fn fetch_source_history(
         &self,
         key: &ObjectKey,
     ) -> Result<KeyHistory, ImportError> {
+        let mut versions = self.list_key(key).await?;
+        if versions.is_empty()
+            && let Some(unlisted_version) = self.find_unlisted_object(key).await?
+        {
+            // The object may just have been written. The listing has its exact time.
+            versions = self.list_key(key).await?;
+            versions.extend(versions.is_empty().then_some(unlisted_version));
+        }
+        let mut history = KeyHistory::new(key.as_str(), &versions)?;
+        self.remove_late_deletions(&mut history).await?;
+        Ok(history)
+    }
+
+    /// Looks for an object that the source serves but does not list. MinIO omits `a/b` from its
+    /// listings while `a` has a version.
+    async fn find_unlisted_object(
+        &self,
+        key: &ObjectKey,
+    ) -> Result<Option<ListedVersion>, RemoteError> {
+        // A store or proxy may resolve these segments, and respond with another key's object.
+        let has_plain_segments = key
+            .as_str()
+            .split('/')
+            .all(|segment| !matches!(segment.trim(), "" | "." | ".."));
+        if !key.as_str().contains('/') || !has_plain_segments {
+            return Ok(None);
+        }
+        let client = self.source_client().await?;
+        let request = client.request(Method::HEAD, &self.settings.bucket, key.as_str());
+        match request.send().await {
+            Ok(response) => Ok(ListedVersion::from_head_response(key.as_str(), &response)),
+            Err(error) if matches!(error.status(), Some(400 | 404 | 405)) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// S3 cannot list a single key, so this uses the key as the listing prefix. The key's own
+    /// versions then come first in the listing.
+    async fn list_key(&self, key: &ObjectKey) -> Result<Vec<ListedVersion>, ImportError> {
         let mut query = ListQuery {
             with_versions: self.settings.is_versioned,
             prefix: key.to_string(),
@@ -252,7 +321,7 @@ impl Import {
                     .filter(|version| version.key == key.as_str()),
             );
             if is_past_key || listing.continuation_params.is_empty() {
-                return KeyHistory::new(key.as_str(), &versions);
+                return Ok(versions);
             }
             check_version_count_limit(&versions)?;
             (query.continuation_params, query.max_keys) =
@@ -260,7 +329,7 @@ impl Import {
         }
     }
 
-    async fn list_source(&self, query: &ListQuery) -> Result<ListingPage, RemoteError> {
+    pub(super) async fn list_source(&self, query: &ListQuery) -> Result<ListingPage, RemoteError> {
         let mut query = ListQuery {
             is_for_import: true,
             ..query.clone()

@@ -13,7 +13,7 @@
 use super::control::{UploadSelection, record_progress};
 use super::history::{KeyHistory, SourceScan};
 use super::pace::TransferLimiter;
-use super::{Import, ImportError};
+use super::{Import, ImportError, Role};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
@@ -228,7 +228,7 @@ impl Import {
                 for (key, entry) in entries {
                     let (import, limiter, permit) = (
                         Self {
-                            is_background_job: true,
+                            role: Role::BackgroundJob,
                             ..self.clone()
                         },
                         limiter.clone(),
@@ -275,6 +275,7 @@ impl Import {
             bytes: history.total_bytes(),
             ..KeyCopyReport::default()
         };
+        self.remove_late_deletions(&mut history).await?;
         let mut retry_delays = RETRY_DELAYS.into_iter();
         loop {
             let Err(error) = self.pull_key(&history, key_state, limiter).await else {

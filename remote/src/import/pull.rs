@@ -5,13 +5,16 @@
 use super::copy::SourceObject;
 use super::history::{KeyHistory, SourceVersion};
 use super::pace::TransferLimiter;
-use super::{CopyId, Import, ImportError, SharedImportState};
+use super::{CopyId, Import, ImportError, Role, SharedImportState};
 use std::collections::hash_map::Entry;
 use std::time::Duration;
 use tenfour_metadata_client::api::index::KeyImportState;
 use tenfour_types::{ObjectKey, VersionId};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
+
+/// Maximum number of rejected versions that a gateway remembers.
+const REJECTED_VERSIONS_MAX: usize = 10_000;
 
 /// The exclusive right to copy a version. Dropping it wakes the pulls that wait for the same
 /// version.
@@ -57,7 +60,7 @@ impl Import {
             if !is_imported {
                 self.copy_version_or_wait(&history.key, *version, limiter)
                     .await?;
-            } else if self.is_background_job
+            } else if self.role == Role::BackgroundJob
                 && !version.is_delete_marker
                 && !key_state.has_changed_attributes
             {
@@ -160,14 +163,36 @@ impl Import {
             }
         };
         let client = self.source_client().await?;
-        SourceObject {
+        let result = SourceObject {
             import: self,
             client: &client,
             key,
             version,
         }
         .copy_to_local(limiter)
-        .await
+        .await;
+        let copy_id = self.copy_id(key, version.id, false);
+        let mut rejected_versions = self.shared_state.rejected_versions.lock();
+        match result {
+            Ok(()) => drop(rejected_versions.remove(&copy_id)),
+            Err(ImportError::Rejected(_)) => {
+                if rejected_versions.len() >= REJECTED_VERSIONS_MAX {
+                    rejected_versions.clear();
+                }
+                rejected_versions.insert(copy_id);
+            }
+            Err(_) => {}
+        }
+        result
+    }
+
+    /// Whether this gateway's last copy of the version was rejected.
+    pub(super) fn was_rejected(&self, key: &ObjectKey, version_id: VersionId) -> bool {
+        let copy_id = self.copy_id(key, version_id, false);
+        self.shared_state
+            .rejected_versions
+            .lock()
+            .contains(&copy_id)
     }
 
     fn copy_id(&self, key: &ObjectKey, version_id: VersionId, is_rate_limited: bool) -> CopyId {

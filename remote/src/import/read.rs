@@ -10,15 +10,21 @@ use super::history::SourceVersion;
 use super::{Import, ImportError};
 use crate::client::{Method, ObjectHead, RemoteError, Response};
 use bytes::Bytes;
+use md5::{Digest as _, Md5};
 use std::sync::Arc;
 use std::time::Duration;
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
+use tenfour_ops::checksum::ChecksumHasher;
+use tenfour_ops::encryption::WriteEncryption;
 use tenfour_ops::transfer::{
     AccessError, BodyStream, IMPORT_SOURCE_COMMAND_ID, OpenObject, ReadError, ReadRange,
 };
 use tenfour_ops::transport::TransportSet;
 use tenfour_ops::{GroupSelector, OpError};
-use tenfour_types::{Attributes, Body, ETag, Manifest, ObjectKey, VersionRef, Versioning};
+use tenfour_types::{
+    Attributes, Body, ChecksumKind, ETag, EncryptionKind, Manifest, ObjectKey, VersionRef,
+    Versioning,
+};
 
 const SMALL_OBJECT_BYTES_MAX: u64 = 1 << 20;
 /// How long a read waits for a small object's copy before it streams the object from the source.
@@ -61,19 +67,26 @@ impl Import {
                 id,
                 modified_ms,
                 has_version_id: version.is_some(),
+                is_replica: false,
             });
         }
+        let was_rejected = self.was_rejected(key, source_version.id);
         if range == ReadRange::Head {
             // Copy nothing. Otherwise, a client that sends a HEAD for every key would trigger
             // copies that bypass the background job's rate limit.
-        } else if history.total_bytes() > SMALL_OBJECT_BYTES_MAX {
+        } else if history.total_bytes() > SMALL_OBJECT_BYTES_MAX && !was_rejected {
             self.spawn_early_pull(history, key_state);
-        } else if self
-            .pull_on_demand(history, key_state, SMALL_OBJECT_COPY_TIMEOUT)
-            .await
-            .is_ok()
-        {
-            return Ok(None);
+        } else {
+            match self
+                .pull_on_demand(history, key_state, SMALL_OBJECT_COPY_TIMEOUT)
+                .await
+            {
+                Ok(()) => return Ok(None),
+                Err(error) if was_rejected || self.was_rejected(key, source_version.id) => {
+                    return Err(to_read_error(error));
+                }
+                Err(_) => {}
+            }
         }
         self.stream_from_source(key, source_version, range)
             .await
@@ -149,6 +162,19 @@ impl Import {
             source_object.fetch_tags_if_any(&mut head).await
         };
         tags_result.map_err(to_read_error)?;
+        let is_whole_body = returned_range == (0, size) && requested_range != ReadRange::Head;
+        let digest_check = is_whole_body
+            .then(|| DigestCheck::for_object(&head, self.settings.has_opaque_etags))
+            .flatten();
+        // Report the SSE-KMS key that the copy will get, so that the key's restrictions apply now.
+        let encryption =
+            WriteEncryption::for_copy_from_remote(&*self.backend, &self.bucket.name, false)
+                .await
+                .map_err(to_read_error)?;
+        head.attributes.encryption = encryption
+            .encryption_params()
+            .filter(|params| params.kind == EncryptionKind::Kms)
+            .map(|params| params.clone().into());
         let manifest = Manifest {
             version: IMPORT_SOURCE_COMMAND_ID,
             size,
@@ -191,6 +217,7 @@ impl Import {
             body: Box::new(SourceBody {
                 response,
                 remaining_bytes: returned_range.1 - returned_range.0,
+                digest_check,
             }),
         })
     }
@@ -246,11 +273,51 @@ fn parse_content_range(text: &str) -> Option<(u64, u64)> {
     (start < end).then_some((start, end))
 }
 
-/// The body of the source's response. Reading fails if the body ends early, or if a chunk overruns
-/// the expected length.
+/// A hasher, and the digest that it must end with.
+enum DigestCheck {
+    Checksum(Box<ChecksumHasher>, Vec<u8>),
+    Md5(Md5, [u8; 16]),
+}
+
+impl DigestCheck {
+    /// Returns `None` if the object has no digest that is known to cover its whole body.
+    fn for_object(head: &ObjectHead, has_opaque_etags: bool) -> Option<Self> {
+        let plain_etag = head.etag.filter(|etag| etag.parts.is_none());
+        let checksum = head.checksums.iter().find(|checksum| {
+            checksum.parts.is_none()
+                && (plain_etag.is_some() || checksum.kind == ChecksumKind::Crc64Nvme)
+        });
+        match checksum {
+            Some(checksum) => Some(Self::Checksum(
+                Box::new(ChecksumHasher::new(checksum.kind)),
+                checksum.value.clone(),
+            )),
+            None if head.is_encrypted || has_opaque_etags => None,
+            None => plain_etag.map(|etag| Self::Md5(Md5::new(), etag.md5)),
+        }
+    }
+
+    fn update(&mut self, bytes: &[u8]) {
+        match self {
+            Self::Checksum(hasher, _) => hasher.update(bytes),
+            Self::Md5(hasher, _) => hasher.update(bytes),
+        }
+    }
+
+    fn matches(self) -> bool {
+        match self {
+            Self::Checksum(hasher, expected) => hasher.finish().value == expected,
+            Self::Md5(hasher, expected) => hasher.finalize()[..] == expected,
+        }
+    }
+}
+
+/// The body of the source's response. Reading fails if the body has the wrong length. If it has the
+/// wrong digest, reading fails in place of the last chunk, so no client receives all of it.
 struct SourceBody {
     response: Response,
     remaining_bytes: u64,
+    digest_check: Option<DigestCheck>,
 }
 
 #[async_trait::async_trait]
@@ -262,7 +329,14 @@ impl BodyStream for SourceBody {
         let error = match self.response.next_chunk().await {
             Ok(Some(chunk)) if chunk.len() as u64 <= self.remaining_bytes => {
                 self.remaining_bytes -= chunk.len() as u64;
-                return Some(Ok(chunk));
+                if let Some(digest_check) = &mut self.digest_check {
+                    digest_check.update(&chunk);
+                }
+                let final_check = self.digest_check.take_if(|_| self.remaining_bytes == 0);
+                if final_check.is_none_or(DigestCheck::matches) {
+                    return Some(Ok(chunk));
+                }
+                RemoteError::InvalidResponse("the body does not match its digest".to_owned())
             }
             Ok(_) => RemoteError::InvalidResponse(
                 "the body length differs from the expected length".to_owned(),

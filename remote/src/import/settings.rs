@@ -2,20 +2,19 @@
 //! (the source). The settings are written through this cluster's S3 API, so that they get the same
 //! validation as a client's request.
 
-use crate::client::{Method, RemoteClient, RemoteError};
+use crate::client::{HeaderMap, ListQuery, Method, RemoteClient, RemoteError};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use serde::Serialize;
 use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_ops::checksum::{self, ChecksumHasher};
-use tenfour_types::xml::{element_contents, element_text, has_complete_root};
+use tenfour_types::xml::{element_contents, element_text};
 use tenfour_types::{ChecksumKind, Versioning};
 
 /// Describes how to request a bucket setting, and how to tell whether it is configured.
 struct SettingSpec {
     subresource: &'static str,
-    /// The expected XML root element, or empty if the setting is JSON. The root element is checked
-    /// because a store that does not support the setting may return a bucket listing instead.
+    /// The expected XML root element, or empty if the setting is JSON.
     root_element: &'static str,
     /// An element that the XML must contain for the setting to count as configured. Empty if no
     /// element is required.
@@ -120,34 +119,48 @@ pub struct S3Bucket<'a> {
 impl S3Bucket<'_> {
     /// Whether versioning has ever been enabled, even if it is now suspended.
     pub async fn is_versioned(&self) -> Result<bool, RemoteError> {
-        Ok(self.get_setting(&VERSIONING_SETTING).await?.is_some())
+        if self.get_setting(&VERSIONING_SETTING).await?.is_some() {
+            return Ok(true);
+        }
+        // A wrong "no" would lose every noncurrent version, so look for a contradiction.
+        let query = ListQuery {
+            with_versions: true,
+            max_keys: 1000,
+            ..ListQuery::default()
+        };
+        let versions = match self.client.list(self.name, &query).await {
+            Err(error) if error.is_transient() => return Err(error),
+            result => result.unwrap_or_default().versions,
+        };
+        if versions
+            .iter()
+            .any(|version| version.is_delete_marker || !version.is_latest)
+        {
+            return Err(RemoteError::InvalidResponse(
+                "the bucket reports that it has no versioning, but lists noncurrent versions or delete markers".to_owned(),
+            ));
+        }
+        Ok(false)
+    }
+
+    /// Returns the response headers of GetBucketVersioning, which identify the store and its time.
+    pub async fn identifying_headers(&self) -> Result<HeaderMap, RemoteError> {
+        let request = self.client.request(Method::GET, self.name, "");
+        let request = request.query("versioning", "");
+        Ok(request.send_ignoring_status().await?.headers)
     }
 
     async fn get_setting(&self, setting: &SettingSpec) -> Result<Option<String>, RemoteError> {
-        let setting_text = match self
+        let setting_text = self
             .client
-            .request(Method::GET, self.name, "")
-            .query(setting.subresource, "")
-            .send()
-            .await
-        {
-            Ok(response) => response.read_text().await?,
-            Err(error) if matches!(error.status(), Some(404 | 405 | 501)) => return Ok(None),
-            Err(error) => return Err(error),
-        };
-        let is_configured = match setting.subresource {
-            "policy" => setting_text.trim_start().starts_with('{'),
-            // Every bucket has one grant, to its owner, so only additional grants count.
-            "acl" => element_contents(&setting_text, "Grant").count() > 1,
-            _ => {
-                has_complete_root(&setting_text, setting.root_element)
-                    && (setting.required_element.is_empty()
-                        || element_contents(&setting_text, setting.required_element)
-                            .next()
-                            .is_some())
-            }
-        };
-        Ok(is_configured.then_some(setting_text))
+            .get_subresource(self.name, setting.subresource, setting.root_element)
+            .await?;
+        // Every bucket has one grant, to its owner, so only additional grants count.
+        let default_count = usize::from(setting.subresource == "acl");
+        Ok(setting_text.filter(|text| {
+            setting.required_element.is_empty()
+                || element_contents(text, setting.required_element).count() > default_count
+        }))
     }
 
     async fn put_setting(
@@ -165,18 +178,49 @@ impl S3Bucket<'_> {
                 checksum::header(ChecksumKind::Crc32),
                 &BASE64.encode(hasher.finish().value),
             );
-        request.body(setting_text).send().await.map(drop)
+        request
+            .body(setting_text)
+            .idempotent()
+            .send()
+            .await
+            .map(drop)
     }
 }
 
-/// Copies the source bucket's settings, except those that the destination bucket already has
-/// (`existing_settings`). Fails if versioning or Object Lock cannot be copied, because the imported
-/// versions depend on them.
+/// Returns the IAM action that changes a setting.
+fn action_to_change(setting: &SettingSpec) -> &'static str {
+    match setting.subresource {
+        "versioning" => "s3:PutBucketVersioning",
+        "object-lock" => "s3:PutBucketObjectLockConfiguration",
+        "encryption" => "s3:PutEncryptionConfiguration",
+        "tagging" => "s3:PutBucketTagging",
+        "cors" => "s3:PutBucketCORS",
+        "lifecycle" => "s3:PutLifecycleConfiguration",
+        "ownershipControls" => "s3:PutBucketOwnershipControls",
+        _ => "s3:PutBucketPolicy",
+    }
+}
+
+/// Copies the source bucket's settings. Fails if versioning or Object Lock cannot be copied,
+/// because the imported versions depend on them.
+///
+/// `existing_settings` is `None` if the bucket was created for this import. Otherwise the bucket
+/// keeps the settings that it has, and gets only those whose IAM action `is_allowed`.
 pub async fn copy_settings(
     source_bucket: S3Bucket<'_>,
     destination_bucket: S3Bucket<'_>,
-    existing_settings: &BucketSettings,
+    existing_settings: Option<&BucketSettings>,
+    is_allowed: &(dyn Fn(&'static str) -> bool + Sync),
 ) -> Result<Vec<SettingOutcome>, RemoteError> {
+    let (is_existing_bucket, default_settings) =
+        (existing_settings.is_some(), BucketSettings::default());
+    let existing_settings = existing_settings.unwrap_or(&default_settings);
+    let check_permission = |setting: &SettingSpec| match action_to_change(setting) {
+        action if is_existing_bucket && !is_allowed(action) => Err(RemoteError::Configuration(
+            format!("the bucket already exists, and you are not allowed {action} on it"),
+        )),
+        _ => Ok(()),
+    };
     let mut outcomes = Vec::new();
     let mut record_outcome = |name, not_copied_reason: Option<&str>| {
         outcomes.push(SettingOutcome {
@@ -188,6 +232,7 @@ pub async fn copy_settings(
     if let Some(versioning_xml) = source_bucket.get_setting(&VERSIONING_SETTING).await? {
         let status = element_text(&versioning_xml, "Status").unwrap_or_default();
         if existing_settings.versioning == Versioning::Off {
+            check_permission(&VERSIONING_SETTING)?;
             let status = tenfour_types::xml::escape(&status);
             destination_bucket.put_setting(&VERSIONING_SETTING, format!("<VersioningConfiguration><Status>{status}</Status></VersioningConfiguration>")).await?;
         }
@@ -217,6 +262,7 @@ pub async fn copy_settings(
     }
     if let Some(object_lock_xml) = source_bucket.get_setting(&OBJECT_LOCK_SETTING).await? {
         if existing_settings.object_lock.is_none() {
+            check_permission(&OBJECT_LOCK_SETTING)?;
             destination_bucket
                 .put_setting(&OBJECT_LOCK_SETTING, object_lock_xml)
                 .await?;
@@ -237,13 +283,18 @@ pub async fn copy_settings(
                 "failed to read this bucket setting from the import source: {error}"
             )),
             (Ok(Some(_)), Some(skip_reason)) => Some(skip_reason.to_owned()),
+            // A bucket has a public access block even if none is stored for it.
             (Ok(Some(_)), None)
                 if existing_settings
                     .documents
-                    .contains_key(setting.subresource) =>
+                    .contains_key(setting.subresource)
+                    || (is_existing_bucket && setting.subresource == "publicAccessBlock") =>
             {
                 already_set_reason.map(str::to_owned)
             }
+            (Ok(Some(_)), None) if check_permission(setting).is_err() => check_permission(setting)
+                .err()
+                .map(|error| error.to_string()),
             (Ok(Some(text)), None) => match destination_bucket.put_setting(setting, text).await {
                 Ok(()) => None,
                 Err(RemoteError::ErrorResponse {

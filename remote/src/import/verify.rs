@@ -1,11 +1,16 @@
 //! Verifies a bucket that was imported from another S3 store (the source). Compares every version
 //! at the source with the imported version in this cluster.
+//!
+//! The copy and that comparison list the source in the same way, so both could miss the same keys.
+//! A second comparison therefore lists the current objects as a client would, with another
+//! operation and page size, and checks what a client of this cluster gets for each.
 
 use super::attributes::first_differing_attribute;
 use super::copy::SourceObject;
-use super::history::{SourceScan, SourceVersion};
+use super::history::{KeyHistory, SourceScan, SourceVersion};
+use super::settings::S3Bucket;
 use super::{Import, ImportError};
-use crate::client::{Method, ObjectHead};
+use crate::client::{ListQuery, ListedVersion, Method, ObjectHead, is_minio};
 use aws_lc_rs::digest::{Context, SHA256};
 use futures::{StreamExt as _, TryStreamExt as _};
 use serde::Serialize;
@@ -19,6 +24,8 @@ use tenfour_types::{Headers, ObjectKey, VersionRef};
 
 const CONCURRENT_LOOKUPS: usize = 64;
 const CONCURRENT_READS: usize = 4;
+/// Differs from the copy's page size, so that the two listings break at different keys.
+const CURRENT_OBJECTS_PER_PAGE: u32 = 997;
 /// Maximum length of `ImportComparison::problems`, and of `ImportComparison::warnings`.
 const LISTED_PROBLEMS_MAX: usize = 100;
 
@@ -38,8 +45,11 @@ pub struct ImportComparison {
     /// Versions that differ only in tags or Object Lock settings, where a client has changed the
     /// key locally. These differences are not errors.
     pub different_attributes: u64,
-    /// The first `LISTED_PROBLEMS_MAX` of the versions counted in `different_attributes`.
+    /// The first `LISTED_PROBLEMS_MAX` differences that are not errors.
     pub warnings: Vec<VersionDiscrepancy>,
+    /// The first `LISTED_PROBLEMS_MAX` keys of a MinIO source that look like placeholders of
+    /// directories. MinIO does not list the objects below such a key.
+    pub keys_that_may_hide_others: Vec<String>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
@@ -53,8 +63,14 @@ enum VersionComparison {
     Equal,
     ChangedByClient,
     Missing,
+    /// Written to the source during the import, to a key that a client has changed here.
+    WrittenLate,
+    /// Hidden by an older object, or by a delete marker, that the bucket had before the import.
+    HiddenByOlderObject,
     Different(&'static str),
     DifferentAttributes(&'static str),
+    /// An intended difference, which is only reported.
+    Notice(&'static str),
 }
 
 impl ImportComparison {
@@ -62,15 +78,71 @@ impl ImportComparison {
         self.missing + self.different == 0
     }
 
-    fn add_problem(&mut self, key: String, version_id: String, reason: String) {
-        if self.problems.len() < LISTED_PROBLEMS_MAX {
-            self.problems.push(VersionDiscrepancy {
-                key,
-                version_id,
-                reason,
-            });
-        }
+    fn record(&mut self, key: &str, version_id: &str, outcome: VersionComparison) {
+        let (count, list, reason) = match outcome {
+            VersionComparison::Equal => return self.equal += 1,
+            VersionComparison::ChangedByClient => return self.changed_by_clients += 1,
+            VersionComparison::Missing => {
+                (&mut self.missing, &mut self.problems, "missing".to_owned())
+            }
+            VersionComparison::WrittenLate => (
+                &mut self.missing,
+                &mut self.problems,
+                "missing: it was written to the source after the import started, and a client has \
+                 changed the key in this cluster. Copy it with an S3 client if you need it, and \
+                 delete this version at the source, by its id"
+                    .to_owned(),
+            ),
+            VersionComparison::HiddenByOlderObject => (
+                &mut self.different,
+                &mut self.problems,
+                "hidden by an older object or a delete marker that the bucket had before the import. \
+                 Overwrite the key, or delete those versions by their ids. Without versioning, \
+                 cancel with --forget-deletions, delete the key and start again"
+                    .to_owned(),
+            ),
+            VersionComparison::Different(property) => (
+                &mut self.different,
+                &mut self.problems,
+                format!("different {property}"),
+            ),
+            VersionComparison::DifferentAttributes(property) => (
+                &mut self.different_attributes,
+                &mut self.warnings,
+                format!(
+                    "different {property} than at the source; not updated, because a client has \
+                     changed the object in this cluster"
+                ),
+            ),
+            VersionComparison::Notice(reason) => {
+                return add_to_list(&mut self.warnings, key, version_id, reason.to_owned());
+            }
+        };
+        *count += 1;
+        add_to_list(list, key, version_id, reason);
     }
+}
+
+pub(super) fn add_to_list(
+    list: &mut Vec<VersionDiscrepancy>,
+    key: &str,
+    version_id: &str,
+    reason: String,
+) {
+    if list.len() < LISTED_PROBLEMS_MAX {
+        list.push(VersionDiscrepancy {
+            key: key.to_owned(),
+            version_id: version_id.to_owned(),
+            reason,
+        });
+    }
+}
+
+/// Whether a key has only ever been empty, and is named like a directory. Names such as `_SUCCESS`
+/// and `__init__.py` are usual for empty files.
+fn looks_like_directory(history: &KeyHistory) -> bool {
+    let name = history.key.as_str().rsplit('/').next().unwrap_or_default();
+    history.total_bytes() == 0 && !name.is_empty() && !name.starts_with('_') && !name.contains('.')
 }
 
 impl Import {
@@ -85,15 +157,42 @@ impl Import {
         should_compare_data: bool,
         on_progress: impl Fn(&ImportComparison),
     ) -> Result<ImportComparison, ImportError> {
-        let (mut comparison, mut scan) = (
-            ImportComparison::default(),
-            SourceScan::of_all_versions(self, None),
-        );
+        let client = self.source_client().await?;
+        let source_bucket = S3Bucket {
+            client: &client,
+            name: &self.settings.bucket,
+        };
+        if !self.settings.is_versioned && source_bucket.is_versioned().await? {
+            return Err(ImportError::Rejected(
+                "the source has versioning, but the import copies only current objects; cancel the import, and start it again".to_owned(),
+            ));
+        }
+        let is_minio = is_minio(&source_bucket.identifying_headers().await?);
+        let mut comparison = ImportComparison::default();
+        let mut scan = SourceScan::of_all_versions(self, None);
         // Count the local versions before the scan, so that versions imported during the scan do
         // not inflate `only_here`.
         let imported_count = self.count_imported_versions().await?;
         loop {
-            let page = scan.next_page().await?;
+            let mut page = scan.next_page().await?;
+            for history in &mut page.histories {
+                let suspect_keys = &mut comparison.keys_that_may_hide_others;
+                if is_minio
+                    && suspect_keys.len() < LISTED_PROBLEMS_MAX
+                    && looks_like_directory(history)
+                {
+                    suspect_keys.push(history.key.to_string());
+                }
+                for marker in self.remove_late_deletions(history).await? {
+                    let notice =
+                        "deleted at the source during the import; the deletion is not copied";
+                    comparison.record(
+                        history.key.as_str(),
+                        &marker.id.to_string(),
+                        VersionComparison::Notice(notice),
+                    );
+                }
+            }
             let versions = page.histories.iter().flat_map(|history| {
                 history
                     .versions
@@ -112,48 +211,123 @@ impl Import {
                     CONCURRENT_LOOKUPS
                 });
             while let Some((key, version_id, outcome)) = outcomes.try_next().await? {
-                let (outcome_count, reason) = match outcome {
-                    VersionComparison::Equal => (&mut comparison.equal, None),
-                    VersionComparison::ChangedByClient => {
-                        (&mut comparison.changed_by_clients, None)
-                    }
-                    VersionComparison::Missing => {
-                        (&mut comparison.missing, Some("missing".to_owned()))
-                    }
-                    VersionComparison::Different(property) => (
-                        &mut comparison.different,
-                        Some(format!("different {property}")),
-                    ),
-                    VersionComparison::DifferentAttributes(property) => {
-                        if comparison.warnings.len() < LISTED_PROBLEMS_MAX {
-                            comparison.warnings.push(VersionDiscrepancy {
-                                key: key.to_string(),
-                                version_id: version_id.to_string(),
-                                reason: format!(
-                                    "different {property} than at the source; not updated, \
-                                     because a client has changed the object in this cluster"
-                                ),
-                            });
-                        }
-                        (&mut comparison.different_attributes, None)
-                    }
-                };
-                *outcome_count += 1;
-                if let Some(reason) = reason {
-                    comparison.add_problem(key.to_string(), version_id.to_string(), reason);
-                }
+                comparison.record(key.as_str(), &version_id.to_string(), outcome);
                 on_progress(&comparison);
             }
             for (key, error) in &page.rejected_keys {
                 comparison.missing += 1;
-                comparison.add_problem(key.clone(), String::new(), error.to_string());
+                add_to_list(&mut comparison.problems, key, "", error.to_string());
             }
             if page.resume_after.is_none() {
-                comparison.only_here = imported_count.saturating_sub(
-                    comparison.equal + comparison.different + comparison.different_attributes,
-                );
-                return Ok(comparison);
+                break;
             }
+        }
+        comparison.only_here = imported_count.saturating_sub(
+            comparison.equal + comparison.different + comparison.different_attributes,
+        );
+        // Otherwise the same objects would be counted twice.
+        if comparison.has_no_problems() {
+            self.compare_current_objects(&mut comparison).await?;
+        }
+        Ok(comparison)
+    }
+
+    async fn compare_current_objects(
+        &self,
+        comparison: &mut ImportComparison,
+    ) -> Result<(), ImportError> {
+        let mut query = ListQuery {
+            max_keys: CURRENT_OBJECTS_PER_PAGE,
+            ..ListQuery::default()
+        };
+        loop {
+            let page = self.list_source(&query).await?;
+            let mut outcomes = futures::stream::iter(page.versions)
+                .map(|object| async move {
+                    let outcome = self.compare_current_object(&object).await?;
+                    Ok::<_, ImportError>((object.key, outcome))
+                })
+                .buffered(CONCURRENT_LOOKUPS);
+            while let Some((key, outcome)) = outcomes.try_next().await? {
+                if let Some(outcome) = outcome {
+                    comparison.record(&key, "current", outcome);
+                }
+            }
+            if page.continuation_params.is_empty() {
+                return Ok(());
+            }
+            query.continuation_params = page.continuation_params;
+        }
+    }
+
+    /// Returns `None` if clients get this object, or something that a client has put in its place.
+    async fn compare_current_object(
+        &self,
+        object: &ListedVersion,
+    ) -> Result<Option<VersionComparison>, ImportError> {
+        let Ok(key) = ObjectKey::new(&object.key) else {
+            return Ok(Some(VersionComparison::Missing));
+        };
+        if let Some(ObjectView {
+            manifest,
+            attributes,
+            ..
+        }) = self.find_local_version(&key, None).await?
+        {
+            let is_equal = !attributes.is_marker
+                && manifest.size == object.size
+                && object.etag.is_none_or(|etag| etag == manifest.etag);
+            let is_imported = attributes.id.foreign_id.is_some();
+            // Some stores list whole seconds. An imported version has the source's own time.
+            let is_source_newer =
+                object.modified_ms + if is_imported { 0 } else { 1000 } > manifest.modified_ms;
+            let started = self.settings.started;
+            let predates_import =
+                started.is_some_and(|started| manifest.modified_ms < started.local_ms);
+            match (is_imported, is_source_newer) {
+                _ if is_equal => return Ok(None),
+                (true, true) => {}
+                (true, false) => {
+                    let notice = "clients get a version or delete marker that has since been deleted at the source";
+                    return Ok(Some(VersionComparison::Notice(notice)));
+                }
+                (false, _) if predates_import && attributes.is_marker => {
+                    return Ok(Some(VersionComparison::HiddenByOlderObject));
+                }
+                (false, true) if predates_import => {
+                    return Ok(Some(VersionComparison::HiddenByOlderObject));
+                }
+                (false, false) if predates_import => {
+                    let notice = "clients get a different, newer object, which the bucket had before the import";
+                    return Ok(Some(VersionComparison::Notice(notice)));
+                }
+                _ => return Ok(None),
+            }
+        }
+        let has_tombstone = self.query_key_import_state(&key).await?.has_tombstone;
+        Ok((!has_tombstone).then_some(VersionComparison::Missing))
+    }
+
+    /// Classifies a version whose key a client has deleted, or has overwritten at `replaced_ms`.
+    fn compare_changed_version(
+        &self,
+        version: SourceVersion,
+        replaced_ms: Option<u64>,
+    ) -> VersionComparison {
+        // The two stores' clocks may differ, so compare the times since the import started.
+        let is_replaced_later =
+            replaced_ms
+                .zip(self.settings.started)
+                .is_some_and(|(replaced_ms, started)| {
+                    replaced_ms + started.source_ms > version.modified_ms + started.local_ms
+                });
+        if self.is_written_after_start(version.modified_ms)
+            && !version.is_delete_marker
+            && !is_replaced_later
+        {
+            VersionComparison::WrittenLate
+        } else {
+            VersionComparison::ChangedByClient
         }
     }
 
@@ -193,7 +367,7 @@ impl Import {
         else {
             let has_tombstone = self.query_key_import_state(key).await?.has_tombstone;
             return Ok(if has_tombstone {
-                VersionComparison::ChangedByClient
+                self.compare_changed_version(source_version, None)
             } else {
                 VersionComparison::Missing
             });
@@ -204,7 +378,9 @@ impl Import {
             ..
         } = &local_version;
         let outcome = match () {
-            () if attributes.id.foreign_id.is_none() => VersionComparison::ChangedByClient,
+            () if attributes.id.foreign_id.is_none() => {
+                self.compare_changed_version(source_version, Some(manifest.modified_ms))
+            }
             () if attributes.is_marker != source_version.is_delete_marker => {
                 VersionComparison::Different("kind")
             }

@@ -6,6 +6,9 @@ use crate::client::{Method, ObjectHead, RemoteError, Request};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use md5::{Digest as _, Md5};
+use tenfour_metadata_client::api::index::replication::{
+    LEGAL_HOLD_UNCHANGED, RETENTION_UNCHANGED, TAGS_UNCHANGED,
+};
 use tenfour_ops::attributes::{legal_hold_status, retention_mode_name};
 use tenfour_ops::dates::iso_date;
 use tenfour_ops::now_ms;
@@ -23,19 +26,24 @@ pub(super) fn active_retention(attributes: &Attributes) -> Option<Retention> {
 
 /// Updates the replica's tags, legal hold and retention to match `desired_attributes`.
 /// `replica_head` holds the replica's current metadata.
+///
+/// An attribute whose flag is in `unchanged_flags` is left alone, because any difference in it is a
+/// client's change at the destination.
 pub(super) async fn update_replica_attributes(
     destination_bucket: &DestinationBucket,
     (key, version_id): (&str, &str),
     replica_head: &ObjectHead,
     desired_attributes: &Attributes,
+    unchanged_flags: u64,
 ) -> Result<(), RemoteError> {
+    let has_changed = |flag: u64| unchanged_flags & flag == 0;
     let subresource_request = |method, subresource| {
         let request = destination_bucket
             .request(method, key)
             .query(subresource, "");
         request.query("versionId", version_id)
     };
-    if !desired_attributes.tags.is_empty() {
+    if has_changed(TAGS_UNCHANGED) && !desired_attributes.tags.is_empty() {
         // Valid tags have no characters that XML would need to escape.
         let tag_to_xml = |(name, value): &(String, String)| {
             format!("<Tag><Key>{name}</Key><Value>{value}</Value></Tag>")
@@ -43,12 +51,16 @@ pub(super) async fn update_replica_attributes(
         let tag_elements: String = desired_attributes.tags.iter().map(tag_to_xml).collect();
         let tagging_xml = format!("<Tagging><TagSet>{tag_elements}</TagSet></Tagging>");
         send_xml(subresource_request(Method::PUT, "tagging"), tagging_xml).await?;
-    } else if replica_head.has_tags {
-        subresource_request(Method::DELETE, "tagging")
-            .send()
-            .await?;
+    } else if has_changed(TAGS_UNCHANGED) && replica_head.has_tags {
+        let request = subresource_request(Method::DELETE, "tagging").idempotent();
+        match request.send().await {
+            // The store does not support tags.
+            Err(error) if matches!(error.status(), Some(405 | 501)) => {}
+            result => drop(result?),
+        }
     }
-    if desired_attributes.hold_was_set
+    if has_changed(LEGAL_HOLD_UNCHANGED)
+        && desired_attributes.hold_was_set
         && desired_attributes.legal_hold != replica_head.attributes.legal_hold
     {
         let status = legal_hold_status(desired_attributes.legal_hold);
@@ -59,44 +71,34 @@ pub(super) async fn update_replica_attributes(
         )
         .await?;
     }
-    let (old_retention, new_retention) = (
-        active_retention(&replica_head.attributes),
-        active_retention(desired_attributes),
-    );
-    // Compare retention dates in whole seconds, because some stores do not keep milliseconds.
-    let truncate_to_seconds = |retention: Retention| (retention.mode, retention.until_ms / 1000);
-    // A store other than tenfour applies its bucket's default retention to replicas. Keep that
-    // retention if the local version has none.
-    let should_keep_default_retention =
-        new_retention.is_none() && !destination_bucket.keeps_version_identity();
-    if old_retention.map(truncate_to_seconds) == new_retention.map(truncate_to_seconds)
-        || should_keep_default_retention
-    {
+    // A replica's retention is never removed, because the destination may have set it: by its
+    // default retention, or for a client during a failover.
+    let Some(Retention { mode, until_ms }) =
+        active_retention(desired_attributes).filter(|_| has_changed(RETENTION_UNCHANGED))
+    else {
         return Ok(());
+    };
+    let mut request = subresource_request(Method::PUT, "retention");
+    if let Some(old) = active_retention(&replica_head.attributes) {
+        // Compare in whole seconds, because some stores do not keep milliseconds.
+        let length = (until_ms / 1000).cmp(&(old.until_ms / 1000));
+        match old.mode {
+            _ if old.mode == mode && length.is_eq() => return Ok(()),
+            RetentionMode::Compliance if mode != old.mode || length.is_lt() => return Ok(()),
+            RetentionMode::Governance if mode != old.mode || length.is_lt() => {
+                request = request.header("x-amz-bypass-governance-retention", "true");
+            }
+            _ => {}
+        }
     }
-    let mut retention_request = subresource_request(Method::PUT, "retention");
-    if let Some(old_retention) =
-        old_retention.filter(|retention| retention.mode == RetentionMode::Governance)
-        && new_retention.is_none_or(|new_retention| {
-            new_retention.mode != old_retention.mode
-                || new_retention.until_ms < old_retention.until_ms
-        })
-    {
-        retention_request = retention_request.header("x-amz-bypass-governance-retention", "true");
-    }
-    let retention_elements =
-        new_retention.map_or_else(String::new, |Retention { mode, until_ms }| {
-            let (mode, date) = (retention_mode_name(mode), iso_date(until_ms));
-            format!("<Mode>{mode}</Mode><RetainUntilDate>{date}</RetainUntilDate>")
-        });
-    send_xml(
-        retention_request,
-        format!("<Retention>{retention_elements}</Retention>"),
-    )
-    .await
+    let (mode, date) = (retention_mode_name(mode), iso_date(until_ms));
+    let xml = format!(
+        "<Retention><Mode>{mode}</Mode><RetainUntilDate>{date}</RetainUntilDate></Retention>"
+    );
+    send_xml(request, xml).await
 }
 
 async fn send_xml(request: Request<'_>, xml: String) -> Result<(), RemoteError> {
     let request = request.header("content-md5", &BASE64.encode(Md5::digest(&xml)));
-    request.body(xml).send().await.map(drop)
+    request.body(xml).idempotent().send().await.map(drop)
 }

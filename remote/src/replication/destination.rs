@@ -3,6 +3,7 @@
 
 use crate::client::{
     HeaderMap, ListQuery, ListedVersion, Method, RemoteClient, RemoteError, Request, Response,
+    is_minio,
 };
 use crate::remotes::RemoteClientCache;
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use tenfour_metadata_client::api::{Bucket, Config};
 use tenfour_ops::rejection::Rejection;
 use tenfour_ops::replication::replica::{FINGERPRINT_HEADER, bucket_fingerprint};
 use tenfour_ops::replication::{DestinationValidator, ReplicationDestination};
-use tenfour_types::xml::element_text;
+use tenfour_types::xml::{element_contents, element_text};
 
 pub(super) const VERSION_ID_HEADER: &str = "x-amz-version-id";
 
@@ -49,7 +50,7 @@ impl DestinationBucket {
             client,
             destination: destination.clone(),
             tenfour_fingerprint: header(FINGERPRINT_HEADER).map(str::to_owned),
-            is_minio: header("server").is_some_and(|name| name.starts_with("MinIO")),
+            is_minio: is_minio(&headers),
         })
     }
 
@@ -120,27 +121,27 @@ impl DestinationBucket {
             .find(|version| version.key == key))
     }
 
-    /// Whether the bucket has the given subresource configured, such as `replication`.
-    async fn has_subresource(&self, subresource: &str) -> Result<bool, RemoteError> {
-        match self
-            .request(Method::GET, "")
-            .query(subresource, "")
-            .send()
-            .await
-        {
-            Ok(_) => Ok(true),
-            Err(error) if matches!(error.status(), Some(404 | 405 | 501)) => Ok(false),
-            Err(error) => Err(error),
-        }
+    /// Whether the bucket's `subresource` exists and contains `element`. Some stores return an
+    /// empty configuration where S3 responds with 404.
+    async fn is_configured(
+        &self,
+        subresource: &str,
+        root_element: &str,
+        element: &str,
+    ) -> Result<bool, RemoteError> {
+        let xml = self
+            .client
+            .get_subresource(&self.destination.bucket, subresource, root_element)
+            .await?;
+        Ok(xml.is_some_and(|xml| element_contents(&xml, element).next().is_some()))
     }
 }
 
 /// Fails unless the bucket has versioning enabled. Returns the headers of the response.
 async fn require_versioning(client: &RemoteClient, bucket: &str) -> Result<HeaderMap, RemoteError> {
     let request = client.request(Method::GET, bucket, "");
-    let response = request.query("versioning", "").send().await?;
-    let headers = response.headers.clone();
-    if element_text(&response.read_text().await?, "Status").as_deref() != Some("Enabled") {
+    let (headers, xml) = request.query("versioning", "").fetch_text().await?;
+    if element_text(&xml, "Status").as_deref() != Some("Enabled") {
         return Err(RemoteError::Configuration(
             "the destination bucket must have versioning enabled".to_owned(),
         ));
@@ -171,7 +172,10 @@ impl DestinationChecker {
         let rejection_reason =
             if destination_bucket.tenfour_fingerprint == Some(bucket_fingerprint(source_bucket)) {
                 "the destination is the source bucket itself"
-            } else if destination_bucket.has_subresource("replication").await? {
+            } else if destination_bucket
+                .is_configured("replication", "ReplicationConfiguration", "Rule")
+                .await?
+            {
                 "the destination bucket has a replication configuration of its own, and two-way \
              replication is not supported, because concurrent changes at two sites cannot be \
              merged without losing some. To reverse the direction, first delete that configuration"
@@ -179,7 +183,13 @@ impl DestinationChecker {
                 .bucket_settings(source_bucket.id)
                 .object_lock
                 .is_some()
-                && !destination_bucket.has_subresource("object-lock").await?
+                && !destination_bucket
+                    .is_configured(
+                        "object-lock",
+                        "ObjectLockConfiguration",
+                        "ObjectLockEnabled",
+                    )
+                    .await?
             {
                 "the source bucket has Object Lock enabled, so the destination bucket needs it too"
             } else {
@@ -204,7 +214,27 @@ impl DestinationValidator for DestinationChecker {
                 } else {
                     "InvalidRequest"
                 };
-                Rejection::new(code, format!("Cannot replicate to {destination}: {error}."))
+                tracing::info!(%destination, %error, "rejected a replication configuration");
+                let reason = describe_to_client(&error);
+                Rejection::new(
+                    code,
+                    format!("Cannot replicate to {destination}: {reason}."),
+                )
             })
+    }
+}
+
+/// Describes an error without the remote's address or error text, which are meant for operators.
+fn describe_to_client(error: &RemoteError) -> String {
+    match error {
+        RemoteError::Configuration(reason) => reason.clone(),
+        RemoteError::ErrorResponse { code, .. } if code == "NoSuchBucket" => {
+            "the bucket does not exist there (NoSuchBucket)".to_owned()
+        }
+        RemoteError::ErrorResponse { status: 403, .. } => {
+            "the remote's credentials are denied access to the bucket".to_owned()
+        }
+        RemoteError::Unreachable(_) => "the remote is unreachable".to_owned(),
+        _ => "a request to the remote failed; the gateway's log has the details".to_owned(),
     }
 }

@@ -10,13 +10,17 @@ use tenfour_ops::transfer::ReadError;
 
 /// Error codes that come with HTTP status 400, but are not caused by the version being sent. A
 /// retry may therefore succeed.
-const RETRYABLE_ERROR_CODES: [&str; 7] = [
+const RETRYABLE_ERROR_CODES: [&str; 10] = [
+    // A response without an S3 error, as from a proxy.
+    "",
     "AuthorizationHeaderMalformed",
     "BadDigest",
     "ExpiredToken",
     "IncompleteBody",
     "InvalidToken",
     "RequestTimeout",
+    "XAmzContentChecksumMismatch",
+    "XAmzContentSHA256Mismatch",
     "XMinioAdminBucketQuotaExceeded",
 ];
 
@@ -48,9 +52,11 @@ impl From<RemoteError> for ReplicationFailure {
         match &error {
             RemoteError::ErrorResponse { status: 412, .. } => Self::replica_rejected(),
             RemoteError::ErrorResponse {
-                status: 400 | 411 | 413 | 501,
-                code,
+                status: 411 | 413 | 501,
                 ..
+            } => Self::Permanent(error.to_string()),
+            RemoteError::ErrorResponse {
+                status: 400, code, ..
             } if !RETRYABLE_ERROR_CODES.contains(&code.as_str()) => {
                 Self::Permanent(error.to_string())
             }

@@ -15,14 +15,16 @@ use tenfour_metadata_client::api::index::replication::{
     QueueChange, ReplicationBacklog, TaskState, TaskWithDestinationIds,
 };
 use tenfour_ops::replication::ReplicationConfig;
+use tenfour_types::level::CAUTIOUS_REPLICATION_LEVEL;
 use tenfour_types::{BucketId, MetaGroupId, ObjectKey, Scaled as _};
 use tokio::task::{self, JoinError, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
 
 /// Maximum number of keys that are sent concurrently.
 const KEYS_IN_FLIGHT_MAX: usize = 16;
-/// Delay after a temporary failure.
+/// Delay after a temporary failure. For a key that keeps failing, it doubles up to the maximum.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
+const KEY_RETRY_DELAY_MAX: Duration = Duration::from_secs(8);
 /// Interval between reads of the queue while every queued key is already in flight.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval between checks that the destination still has versioning enabled.
@@ -35,7 +37,8 @@ const ERROR_UPDATE_INTERVAL: Duration = Duration::from_secs(10);
 type KeyTransferResult = Result<(), ReplicationFailure>;
 
 pub(super) struct QueueWorker {
-    source: SourceBucket,
+    shared_state: Arc<SharedReplicationState>,
+    bucket_id: BucketId,
     group_id: MetaGroupId,
     backlog: ReplicationBacklog,
     /// The destination bucket, and when this cache entry expires. Its versioning status is then
@@ -43,6 +46,11 @@ pub(super) struct QueueWorker {
     cached_destination: Option<(Arc<DestinationBucket>, Instant)>,
     transfers: JoinSet<KeyTransferResult>,
     key_by_transfer_id: HashMap<task::Id, ObjectKey>,
+    /// For each key that must wait, the time until which it waits and its latest delay. A waiting
+    /// key takes no slot from the others. It is sent only in a pass over the queue that starts
+    /// after that time, so that its oldest version comes first.
+    waiting_keys: HashMap<ObjectKey, (Instant, Duration)>,
+    pass_started_at: Instant,
     /// The message and time of the last temporary failure.
     last_error: Option<(String, Instant)>,
     error_reported_at: Option<Instant>,
@@ -57,15 +65,15 @@ impl QueueWorker {
     ) -> Self {
         let previous_worker_error = Some(backlog.error.clone()).filter(|error| !error.is_empty());
         Self {
-            source: SourceBucket {
-                shared_state,
-                bucket_id,
-            },
+            shared_state,
+            bucket_id,
             group_id,
             backlog,
             cached_destination: None,
             transfers: JoinSet::new(),
             key_by_transfer_id: HashMap::new(),
+            waiting_keys: HashMap::new(),
+            pass_started_at: Instant::now(),
             last_error: previous_worker_error.map(|error| (error, Instant::now())),
             error_reported_at: None,
         }
@@ -91,7 +99,7 @@ impl QueueWorker {
         &mut self,
         queue_cursor: &mut Option<Vec<u8>>,
     ) -> Result<bool, MetadataError> {
-        let (metadata, bucket_id) = (self.source.host().metadata().clone(), self.source.bucket_id);
+        let (metadata, bucket_id) = (self.shared_state.host.metadata().clone(), self.bucket_id);
         let config = metadata.config();
         let Some(replication_config) =
             ReplicationConfig::from_settings(&config.bucket_settings(bucket_id))
@@ -105,7 +113,15 @@ impl QueueWorker {
                 replication_config.existing_version_scan(),
                 tenfour_ops::now_ms(),
             );
-            let change = QueueChange::Scan { scan, now_ms };
+            // Only a resync overwrites the tags and locks of existing replicas. Clients may have
+            // changed them at the destination.
+            let change = if replication_config.is_resync()
+                || metadata.level() < CAUTIOUS_REPLICATION_LEVEL
+            {
+                QueueChange::Scan { scan, now_ms }
+            } else {
+                QueueChange::ScanForMissing { scan, now_ms }
+            };
             match metadata
                 .change_replication_queue(self.group_id, config.version, bucket_id, change)
                 .await?
@@ -130,6 +146,11 @@ impl QueueWorker {
         }
         self.publish_last_error().await?;
         let is_first_page = queue_cursor.is_none();
+        if is_first_page {
+            self.pass_started_at = Instant::now();
+            self.waiting_keys
+                .retain(|_, (until, _)| until.elapsed() < KEY_RETRY_DELAY_MAX.scaled());
+        }
         let (page, group_config_version) = metadata
             .replication_tasks(
                 self.group_id,
@@ -167,8 +188,15 @@ impl QueueWorker {
                 .push(queued_task);
         }
         for key in self.key_by_transfer_id.values() {
-            tasks_by_key.remove(key);
+            if tasks_by_key.remove(key).is_some() {
+                let wait = self.waiting_keys.entry(key.clone());
+                wait.or_insert((self.pass_started_at, Duration::ZERO)).0 = Instant::now();
+            }
         }
+        tasks_by_key.retain(|key, _| {
+            let wait = self.waiting_keys.get(key);
+            wait.is_none_or(|(until, _)| *until < self.pass_started_at)
+        });
         let has_nothing_to_start = tasks_by_key.is_empty() && page.next_cursor.is_none();
         for (key, queued_tasks) in tasks_by_key {
             while self.transfers.len() >= KEYS_IN_FLIGHT_MAX {
@@ -176,7 +204,13 @@ impl QueueWorker {
                 self.publish_last_error().await?;
             }
             let transfer_future = send_key_versions(
-                self.source.clone(),
+                SourceBucket {
+                    shared_state: self.shared_state.clone(),
+                    bucket_id,
+                    budget: self
+                        .shared_state
+                        .budget_of(&replication_config.destination.remote),
+                },
                 destination_bucket.clone(),
                 replication_config.clone(),
                 queued_tasks,
@@ -207,6 +241,15 @@ impl QueueWorker {
             )
         });
         let key = self.key_by_transfer_id.remove(&tokio_task_id);
+        if let (Err(_), Some(key)) = (&result, &key) {
+            let last_delay = self
+                .waiting_keys
+                .get(key)
+                .map_or(Duration::ZERO, |(_, delay)| *delay);
+            let delay = (2 * last_delay).clamp(RETRY_DELAY, KEY_RETRY_DELAY_MAX);
+            self.waiting_keys
+                .insert(key.clone(), (Instant::now() + delay.scaled(), delay));
+        }
         match (result, key) {
             (Err(ReplicationFailure::Temporary(error)), Some(key)) => {
                 self.last_error = Some((format!("{error} (key {key:?})"), Instant::now()));
@@ -237,8 +280,7 @@ impl QueueWorker {
         {
             return Some(destination_bucket.clone());
         }
-        let (shared_state, destination) =
-            (&self.source.shared_state, &replication_config.destination);
+        let (shared_state, destination) = (&self.shared_state, &replication_config.destination);
         let (key_manager, config) = (shared_state.host.keys(), shared_state.host.config());
         match DestinationBucket::open(
             &shared_state.remote_clients,
@@ -276,7 +318,7 @@ impl QueueWorker {
         if error == self.backlog.error || self.error_reported_at.is_some_and(is_recent) {
             return Ok(());
         }
-        let (metadata, bucket_id) = (self.source.host().metadata(), self.source.bucket_id);
+        let (metadata, bucket_id) = (self.shared_state.host.metadata(), self.bucket_id);
         if self.backlog.error.is_empty() {
             tracing::warn!(bucket_id = bucket_id.0, group = %self.group_id, %error, "failed to replicate a bucket to its destination; will retry");
         }
@@ -310,10 +352,7 @@ async fn send_key_versions(
             replication_config: &replication_config,
             queued_task,
         };
-        if let Err(failure) = Box::pin(transfer.replicate_and_record()).await {
-            sleep(RETRY_DELAY.scaled()).await;
-            return Err(failure);
-        }
+        Box::pin(transfer.replicate_and_record()).await?;
     }
     Ok(())
 }

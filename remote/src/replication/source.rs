@@ -4,7 +4,7 @@
 use super::failure::ReplicationFailure;
 use crate::remotes::RemoteClientCache;
 use parking_lot::Mutex;
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use tenfour_metadata_client::api::index::replication::{QueueChange, Task, TaskChange};
 use tenfour_metadata_client::api::{Bucket, Config, IndexQuery, IndexResponse, Part};
@@ -17,10 +17,11 @@ use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{BucketId, LeaseId, Manifest, MetaGroupId, ObjectKey, VersionRef};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// Maximum number of versions that a gateway replicates at a time, across all buckets.
+/// Maximum number of versions that a gateway replicates to one remote at a time.
 const TRANSFERS_MAX: usize = 256;
 /// Memory budget, in MiB, for the request bodies that a gateway is sending to destinations. It
-/// stops a slow destination from tying up the memory that clients' reads need.
+/// stops a slow destination from tying up the memory that clients' reads need. The remotes get equal
+/// shares, of at least one body each.
 const SEND_BUDGET_MIB: u32 = 96;
 /// Maximum amount of `SEND_BUDGET_MIB` that one request body reserves. A large body needs no more,
 /// because it is streamed a few erasure-coded stripes at a time.
@@ -35,13 +36,18 @@ pub trait ReplicationHost: Backend {
     async fn assigned_groups(&self) -> Result<Vec<MetaGroupId>, MetadataError>;
 }
 
+/// What a gateway may spend on one remote, so that a stalled remote delays no other.
+pub(super) struct RemoteBudget {
+    pub(super) transfer_permits: Semaphore,
+    send_permits: Semaphore,
+}
+
 /// The state that all replication queue workers of a gateway share.
 pub(super) struct SharedReplicationState {
     pub(super) host: Arc<dyn ReplicationHost>,
     pub(super) remote_clients: RemoteClientCache,
-    pub(super) transfer_permits: Semaphore,
     pub(super) locked_keys: Mutex<HashSet<(BucketId, ObjectKey)>>,
-    send_budget_permits: Semaphore,
+    budgets_by_remote: Mutex<HashMap<String, Arc<RemoteBudget>>>,
 }
 
 impl SharedReplicationState {
@@ -49,10 +55,24 @@ impl SharedReplicationState {
         Self {
             host,
             remote_clients: RemoteClientCache::default(),
-            transfer_permits: Semaphore::new(TRANSFERS_MAX),
             locked_keys: Mutex::default(),
-            send_budget_permits: Semaphore::new(SEND_BUDGET_MIB as usize),
+            budgets_by_remote: Mutex::default(),
         }
+    }
+
+    pub(super) fn budget_of(&self, remote_name: &str) -> Arc<RemoteBudget> {
+        let mut budgets = self.budgets_by_remote.lock();
+        budgets.retain(|_, budget| Arc::strong_count(budget) > 1);
+        let new_budget = || {
+            Arc::new(RemoteBudget {
+                transfer_permits: Semaphore::new(TRANSFERS_MAX),
+                send_permits: Semaphore::new(SEND_BUDGET_MIB as usize),
+            })
+        };
+        budgets
+            .entry(remote_name.to_owned())
+            .or_insert_with(new_budget)
+            .clone()
     }
 }
 
@@ -62,6 +82,8 @@ impl SharedReplicationState {
 pub(super) struct SourceBucket {
     pub(super) shared_state: Arc<SharedReplicationState>,
     pub(super) bucket_id: BucketId,
+    /// The budget of the remote that the bucket is replicated to.
+    pub(super) budget: Arc<RemoteBudget>,
 }
 
 impl Authorize for SourceBucket {
@@ -114,10 +136,11 @@ impl SourceBucket {
         size: u64,
     ) -> Result<(OpenObject, Option<SemaphorePermit<'_>>), ReplicationFailure> {
         let reservation_mib = size.div_ceil(1 << 20).min(BODY_RESERVATION_MIB_MAX.into()) as u32;
+        let remote_count = self.shared_state.budgets_by_remote.lock().len() as u32;
         let permit = self
-            .shared_state
-            .send_budget_permits
-            .acquire_many(reservation_mib)
+            .budget
+            .send_permits
+            .acquire_many((reservation_mib * remote_count).min(SEND_BUDGET_MIB))
             .await
             .ok();
         let mut object = self

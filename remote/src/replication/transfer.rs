@@ -62,7 +62,7 @@ impl VersionTransfer<'_> {
     /// A task gets a new revision whenever the version's tags or Object Lock settings change. The
     /// outcome applies only to the revision in `queued_task`.
     pub(super) async fn replicate_and_record(&self) -> Result<(), ReplicationFailure> {
-        let _permit = self.source.shared_state.transfer_permits.acquire().await;
+        let _permit = self.source.budget.transfer_permits.acquire().await;
         let _key_lock = KeyLock::try_acquire(self.source, &self.queued_task.task)?;
         let (task, revision) = (&self.queued_task.task, self.queued_task.task.revision);
         // Cancel the task if no replication rule covers the key any more. Otherwise the version
@@ -108,12 +108,14 @@ impl VersionTransfer<'_> {
             self.id_at_import_source(&original).await?
         };
         if let Some(replica_id) = &known_replica_id
-            && self.update_replica_if_exists(replica_id, &original).await?
+            && self
+                .update_replica_if_exists(replica_id, &original, task.revision)
+                .await?
         {
             return Ok(known_replica_id);
         }
         Claim::check_available(self.source, task)?;
-        let mut previous_destination_version_id = None;
+        let (mut previous_destination_version_id, mut has_stray_null_version) = (None, false);
         if !self.destination_bucket.keeps_version_identity() {
             let newest_version = self
                 .destination_bucket
@@ -139,11 +141,17 @@ impl VersionTransfer<'_> {
             if let (Some(attempt), Some(newest)) = (&task.claim, &newest_version)
                 && attempt.previous_destination_version_id.as_ref() != Some(&newest.version_id)
                 && self.is_replica(newest, &original).await?
-                && self
-                    .update_replica_if_exists(&newest.version_id, &original)
-                    .await?
             {
-                return Ok(Some(newest.version_id.clone()));
+                // A null version was written while versioning was suspended. It is no replica,
+                // because the next suspension would overwrite it.
+                has_stray_null_version = newest.version_id == NULL_VERSION_ID;
+                if !has_stray_null_version
+                    && self
+                        .update_replica_if_exists(&newest.version_id, &original, 0)
+                        .await?
+                {
+                    return Ok(Some(newest.version_id.clone()));
+                }
             }
             previous_destination_version_id = newest_version.map(|newest| newest.version_id);
         }
@@ -154,7 +162,9 @@ impl VersionTransfer<'_> {
         // with `PreconditionFailed`. Look the replica up again to detect that case.
         if result == Err(ReplicationFailure::replica_rejected())
             && let Some(replica_id) = &known_replica_id
-            && self.update_replica_if_exists(replica_id, &original).await?
+            && self
+                .update_replica_if_exists(replica_id, &original, 0)
+                .await?
         {
             return Ok(known_replica_id);
         }
@@ -164,12 +174,18 @@ impl VersionTransfer<'_> {
             Some(id) if id != NULL_VERSION_ID => Some(id),
             _ => self.fetch_unreported_replica_id(&original).await?,
         };
+        if has_stray_null_version && replica_id.as_ref().is_some_and(|id| id != NULL_VERSION_ID) {
+            let request = self.destination_bucket.request(Method::DELETE, self.key());
+            if let Err(error) = request.query("versionId", NULL_VERSION_ID).send().await {
+                tracing::debug!(%error, "failed to delete a duplicate null version at the destination");
+            }
+        }
         // S3 accepts Object Lock headers only with a checksum. If the upload had no checksum, it
         // omitted those headers, so set the retention and legal hold now.
         if let (OriginalVersion::Object { manifest, .. }, Some(id)) = (&original, &replica_id)
             && manifest.checksums.is_empty()
         {
-            self.update_replica_if_exists(id, &original).await?;
+            self.update_replica_if_exists(id, &original, 0).await?;
         }
         Ok(replica_id)
     }
@@ -182,22 +198,23 @@ impl VersionTransfer<'_> {
         original: &OriginalVersion,
     ) -> Result<Option<String>, ReplicationFailure> {
         self.destination_bucket.check_versioning().await?;
-        // Versioning is enabled, but MinIO still returns no id in two cases:
-        //
-        // - It adds no delete marker to a key that has no current version.
-        // - It stores a key that ends with a slash only as a null version.
-        if matches!(original, OriginalVersion::DeleteMarker { .. }) {
-            return Ok(None);
-        }
-        let response = self
+        let newest = self
             .destination_bucket
-            .request(Method::HEAD, self.key())
-            .send()
+            .fetch_newest_version(self.key())
             .await?;
-        let id = response
-            .header(VERSION_ID_HEADER)
-            .unwrap_or(NULL_VERSION_ID);
-        Ok(Some(id.to_owned()))
+        let is_delete_marker = matches!(original, OriginalVersion::DeleteMarker { .. });
+        match newest {
+            Some(newest) if newest.is_delete_marker == is_delete_marker && newest.version_id != NULL_VERSION_ID => {
+                Ok(Some(newest.version_id))
+            }
+            // MinIO adds no delete marker to a key that has no current version, and stores a key
+            // that ends with a slash only as a null version.
+            _ if is_delete_marker => Ok(None),
+            _ if self.key().ends_with('/') => Ok(Some(NULL_VERSION_ID.to_owned())),
+            _ => Err(ReplicationFailure::Temporary(
+                "the destination stored the version without a version id; check that its versioning covers the key".to_owned(),
+            )),
+        }
     }
 
     /// Returns the version id under which to look up the replica in another tenfour cluster.
@@ -319,19 +336,34 @@ impl VersionTransfer<'_> {
                     .to_owned(),
             ));
         }
+        let host = self.source.host();
+        if let Some(allowed_key_arns) = &self.replication_config.allowed_restricted_keys
+            && let Some(encryption) = encryption
+            && let Some(key_arn) = host.keys().restricted_key_arn(&host.config(), encryption)
+            && !allowed_key_arns.contains(&key_arn)
+        {
+            return Err(ReplicationFailure::Permanent(format!(
+                "the version's key {key_arn} is restricted; a user who is allowed kms:Decrypt on \
+                 it must put the replication configuration again"
+            )));
+        }
+        // Some stores reject an empty part that has a checksum.
+        let is_multipart = object.part_count.is_some()
+            && (object.manifest.size > 0 || self.destination_bucket.keeps_version_identity());
         Ok(OriginalVersion::Object {
             manifest: object.manifest,
             attributes: Box::new(object.attributes),
-            is_multipart: object.part_count.is_some(),
+            is_multipart,
         })
     }
 
     /// Updates the replica's tags, retention and legal hold. Returns false if the destination has
-    /// no version with the id `replica_id`.
+    /// no version with the id `replica_id`. Skips the attributes that `unchanged_flags` names.
     async fn update_replica_if_exists(
         &self,
         replica_id: &str,
         original: &OriginalVersion,
+        unchanged_flags: u64,
     ) -> Result<bool, ReplicationFailure> {
         match (
             self.destination_bucket
@@ -355,19 +387,40 @@ impl VersionTransfer<'_> {
                 if !self.destination_bucket.keeps_version_identity()
                     || replica_head.etag == Some(manifest.etag)
                 {
-                    attributes::update_replica_attributes(
-                        self.destination_bucket,
-                        (self.key(), replica_id),
-                        &replica_head,
-                        attributes,
-                    )
-                    .await?;
+                    self.update_attributes(replica_id, &replica_head, attributes, unchanged_flags)
+                        .await?;
                     return Ok(true);
                 }
             }
             _ => {}
         }
         Err(id_conflict_failure())
+    }
+
+    async fn update_attributes(
+        &self,
+        replica_id: &str,
+        replica_head: &ObjectHead,
+        desired_attributes: &Attributes,
+        unchanged_flags: u64,
+    ) -> Result<(), ReplicationFailure> {
+        let replica = (self.key(), replica_id);
+        attributes::update_replica_attributes(
+            self.destination_bucket,
+            replica,
+            replica_head,
+            desired_attributes,
+            unchanged_flags,
+        )
+        .await
+        .map_err(|error| match error.status() {
+            // The credentials have just read this replica, so the denial concerns this change
+            // alone. It must not hold up the key's newer versions.
+            Some(403) => ReplicationFailure::Permanent(format!(
+                "the data has arrived, but its tags or locks could not be changed: {error}"
+            )),
+            _ => error.into(),
+        })
     }
 
     /// Whether the destination already has the replica of a newer version of the key. This matters

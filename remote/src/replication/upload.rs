@@ -10,6 +10,7 @@ use crate::client::{Method, RemoteError, Request, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
+use md5::{Digest as _, Md5};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,10 +50,17 @@ struct BodyProgress {
 impl ReplicaUpload<'_> {
     /// Sends the version with one PUT. Returns the version id that the destination responded with.
     pub(super) async fn send_single_put(&self) -> Result<Option<String>, ReplicationFailure> {
-        let request = with_checksum(
-            self.request_with_object_headers(Method::PUT),
-            self.manifest.checksums.first(),
-        );
+        let request = self.request_with_object_headers(Method::PUT);
+        let request = match self.manifest.checksums.first() {
+            // An empty multipart version has a composite checksum, which a PUT cannot carry.
+            Some(checksum) if checksum.parts.is_some() && self.manifest.size == 0 => {
+                request.header("content-md5", &BASE64.encode(Md5::digest(b"")))
+            }
+            checksum => with_checksum(
+                request,
+                checksum.filter(|checksum| checksum.parts.is_none()),
+            ),
+        };
         let response = self.send_range(request, 0, self.manifest.size).await?;
         Ok(response.header(VERSION_ID_HEADER).map(str::to_owned))
     }
@@ -67,7 +75,8 @@ impl ReplicaUpload<'_> {
         if let Some(old_upload_id) = attempt.and_then(|attempt| attempt.upload_id.as_deref()) {
             self.abort_multipart_upload(old_upload_id).await;
         }
-        let parts = self.source.list_parts(self.task, self.manifest).await?;
+        let mut parts = self.source.list_parts(self.task, self.manifest).await?;
+        parts.retain(|part| part.size > 0 || self.destination_bucket.keeps_version_identity());
         let mut request = self
             .request_with_object_headers(Method::POST)
             .query("uploads", "");

@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tenfour_ops::requester::RequestContext;
+use tenfour_ops::user_shares::UserShares;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::{block_in_place, spawn_blocking};
@@ -35,18 +36,22 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 const COMMAND_FAILED_CODE: &str = "CommandFailed";
 
 /// Limits the number of running commands.
+#[derive(Default)]
 pub struct CommandLimiter {
-    read_only_permits: Arc<Semaphore>,
-    mutating_permits: Arc<Semaphore>,
+    read_only_slots: CommandSlots,
+    mutating_slots: CommandSlots,
 }
 
-impl Default for CommandLimiter {
+struct CommandSlots {
+    permits: Arc<Semaphore>,
+    user_shares: Arc<UserShares>,
+}
+
+impl Default for CommandSlots {
     fn default() -> Self {
-        let [read_only_permits, mutating_permits] =
-            [RUNNING_COMMANDS_MAX; 2].map(|count| Arc::new(Semaphore::new(count)));
         Self {
-            read_only_permits,
-            mutating_permits,
+            permits: Arc::new(Semaphore::new(RUNNING_COMMANDS_MAX)),
+            user_shares: UserShares::with_reserve(RUNNING_COMMANDS_MAX),
         }
     }
 }
@@ -69,19 +74,18 @@ impl CommandLimiter {
     pub fn start(
         &self,
         command: PreparedCommand,
+        user: String,
         caller_permissions: CallerPermissions,
         request_context: &RequestContext,
     ) -> Result<mpsc::Receiver<CommandEvent>, ApiError> {
-        let semaphore = if command.action == GET_CLUSTER_ACTION {
-            &self.read_only_permits
+        let slots = if command.action == GET_CLUSTER_ACTION {
+            &self.read_only_slots
         } else {
-            &self.mutating_permits
+            &self.mutating_slots
         };
-        let permit = semaphore.clone().try_acquire_owned().map_err(|_| {
-            let message = format!(
-                "This gateway is already running {RUNNING_COMMANDS_MAX} admin commands of this kind. Try \
-                 again later."
-            );
+        let permit = slots.permits.clone().try_acquire_owned().ok();
+        let permit = permit.zip(slots.user_shares.try_acquire(user)).ok_or_else(|| {
+            let message = "This gateway is already running too many admin commands of this kind. Try again later.";
             ApiError::new("SlowDown", 503, message)
         })?;
         let (sender, receiver) = mpsc::channel(BUFFERED_EVENTS_MAX);

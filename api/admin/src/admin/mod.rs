@@ -207,6 +207,7 @@ async fn run_command(
     for action in command.additional_actions {
         caller::authorize_and_record(call, &identity, action, "*", &condition_keys)?;
     }
+    let (requester, _) = call.require_signer()?;
     let caller_permissions = CallerPermissions {
         // Temporary credentials of the root user do not count as root, so that they cannot be used
         // to obtain permanent credentials.
@@ -218,9 +219,15 @@ async fn run_command(
             &condition_keys,
         )
         .is_allowed,
+        requester: Some(
+            requester
+                .clone()
+                .with_request_context(Some(&call.request_context)),
+        ),
     };
     let events = api.admin_state.command_limiter.start(
         command,
+        requester.account_name(&config),
         caller_permissions,
         &call.request_context,
     )?;

@@ -4,7 +4,8 @@
 //! Records are stored unformatted, and rendered only when they are viewed.
 
 use super::record::{
-    AuditRecord, FIELD_BYTES_MAX, METHOD_BYTES_MAX, SHORT_FIELD_BYTES_MAX, truncate_with_ellipsis,
+    ARGUMENTS_BYTES_MAX, AuditRecord, FIELD_BYTES_MAX, METHOD_BYTES_MAX, SHORT_FIELD_BYTES_MAX,
+    truncate_with_ellipsis,
 };
 use crate::requester::Verdict;
 use parking_lot::Mutex;
@@ -13,8 +14,11 @@ use std::net::IpAddr;
 use std::time::Duration;
 use tenfour_access::Decision;
 
-/// Number of requests kept. A typical record takes a few hundred bytes, and none exceeds 8 KiB.
+/// Number of requests kept. A typical record takes a few hundred bytes, and none exceeds 10 KiB.
 pub const RECENT_REQUESTS_MAX: usize = 1000;
+/// Number of records kept for one request, so that a request for thousands of keys does not push
+/// out everybody else's.
+const ENTRIES_PER_REQUEST_MAX: usize = 20;
 
 #[derive(Default)]
 pub(super) struct RecentRequests(Mutex<VecDeque<OwnedAuditRecord>>);
@@ -44,6 +48,9 @@ impl RecentRequests {
     /// Adds a request, evicting the oldest if the buffer is full. Successful admin API reads are
     /// skipped, because the console's polling would crowd out all other requests.
     pub(super) fn push(&self, record: &AuditRecord<'_>) {
+        if record.entry_index >= ENTRIES_PER_REQUEST_MAX {
+            return;
+        }
         // A path that starts with `/-/` does not prove that this is an admin API request, because
         // an object in a virtual-hosted bucket can have such a path too. So check the IAM action as
         // well. Object requests have an `s3:` action, whereas admin requests have a `tenfour:`
@@ -114,7 +121,7 @@ impl OwnedAuditRecord {
             (
                 &mut self.admin_arguments,
                 record.admin_arguments,
-                SHORT_FIELD_BYTES_MAX,
+                ARGUMENTS_BYTES_MAX,
             ),
             (
                 &mut self.user_agent,

@@ -13,6 +13,8 @@ use std::time::Duration;
 pub(super) const FIELD_BYTES_MAX: usize = 3200;
 /// Maximum length in bytes of short fields, such as user agents, version ids and decision reasons.
 pub(super) const SHORT_FIELD_BYTES_MAX: usize = 400;
+/// Maximum length of an admin command's arguments, each of which is already shortened.
+pub(super) const ARGUMENTS_BYTES_MAX: usize = 2000;
 /// Maximum length of the HTTP method. A limit is needed because clients can send arbitrary method
 /// names.
 pub(super) const METHOD_BYTES_MAX: usize = 32;
@@ -137,7 +139,7 @@ impl AuditRecord<'_> {
             path: truncate_with_ellipsis(self.path, FIELD_BYTES_MAX),
             arguments: self
                 .admin_arguments
-                .map(|text| truncate_with_ellipsis(text, SHORT_FIELD_BYTES_MAX)),
+                .map(|text| truncate_with_ellipsis(text, ARGUMENTS_BYTES_MAX)),
             status: self.status,
             error: self.error_code,
             bytes_in: self.bytes_in,

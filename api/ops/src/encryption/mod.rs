@@ -113,7 +113,8 @@ impl WriteEncryption {
         Self::with_new_data_key(backend, bucket_name, encryption_request).await
     }
 
-    async fn with_new_data_key(
+    /// Uses `encryption_request`, or the bucket's default if there is none.
+    pub async fn with_new_data_key(
         backend: &dyn Backend,
         bucket_name: &BucketName,
         encryption_request: Option<EncryptionRequest>,

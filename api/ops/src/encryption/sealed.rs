@@ -117,6 +117,10 @@ impl Authorize for EncryptionGuard<'_> {
         self.authorizer.bucket_name()
     }
 
+    fn fair_queue_name(&self, config: &Config) -> String {
+        self.authorizer.fair_queue_name(config)
+    }
+
     fn event_origin(&self) -> EventOrigin {
         self.authorizer.event_origin()
     }

@@ -73,6 +73,8 @@ impl ExpiryScan {
             // modification time of the next newer version.
             let replaced_ms = Some(entry.attributes.replaced_ms).filter(|time_ms| *time_ms > 0);
             let replaced_ms = replaced_ms.unwrap_or(self.successor_modified_ms);
+            // A successor that was copied from another store can have any date.
+            let replaced_ms = replaced_ms.max(entry.modified_ms);
             let has_expired = is_due(lifecycle.noncurrent_version_expiry(
                 &object,
                 (replaced_ms, self.noncurrent_count),

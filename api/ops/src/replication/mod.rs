@@ -17,7 +17,7 @@ use tenfour_metadata_client::api::index::replication::{
     ExistingVersionScan, ReplicationStatus, RuleFilter,
 };
 use tenfour_metadata_client::api::{Bucket, IndexCommand, Precondition};
-use tenfour_types::level::REMOTE_STORES_LEVEL;
+use tenfour_types::level::{CAUTIOUS_REPLICATION_LEVEL, REMOTE_STORES_LEVEL};
 use tenfour_types::{Attributes, Level, Versioning};
 
 /// IAM action that allows replicating to a bucket on a remote, using the remote's configured
@@ -88,6 +88,10 @@ pub struct ReplicationConfig {
     /// Set when an operator requests a resync, which queues existing versions again. Every rule
     /// then also selects versions that are older than the rule.
     is_resync: bool,
+    /// The ARNs of the restricted keys with which whoever stored this configuration may decrypt.
+    /// `None` allows all: for root, and for a configuration that was stored by release d580d240.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub allowed_restricted_keys: Option<Vec<String>>,
 }
 
 impl ReplicationConfig {
@@ -114,6 +118,7 @@ impl ReplicationConfig {
             xml,
             scan_id,
             is_resync,
+            allowed_restricted_keys: None,
         }
     }
 
@@ -145,6 +150,10 @@ impl ReplicationConfig {
 
     pub fn scan_id(&self) -> u64 {
         self.scan_id
+    }
+
+    pub fn is_resync(&self) -> bool {
+        self.is_resync
     }
 
     pub fn existing_version_scan(&self) -> ExistingVersionScan {
@@ -207,6 +216,14 @@ pub fn apply_replication_rules(
         return command;
     }
     let (key, new_version, manifest) = match &mut command {
+        // Only lifecycle rules request a delete marker with a `Version` precondition. As in S3, it
+        // is not replicated. It keeps the default `sequence`, directly above the expired version,
+        // so that it does not hide what clients have written at another site meanwhile.
+        IndexCommand::DeleteVersion { conditions, .. }
+            if matches!(conditions.precondition, Precondition::Version(_)) =>
+        {
+            return command;
+        }
         IndexCommand::PutVersion {
             key,
             new_version,
@@ -225,6 +242,23 @@ pub fn apply_replication_rules(
             marker_params,
             ..
         } => (key, marker_params, None),
+        IndexCommand::ChangeAttributes {
+            bucket,
+            key,
+            version,
+            change,
+            notification,
+        } if feature_level >= CAUTIOUS_REPLICATION_LEVEL
+            && settings.documents.contains_key(DOCUMENT_NAME) =>
+        {
+            return IndexCommand::ChangeReplicatedAttributes {
+                bucket: *bucket,
+                key: key.clone(),
+                version: *version,
+                change: change.clone(),
+                notification: notification.take(),
+            };
+        }
         // This version was either imported from another store or received as a replica. Queue an
         // imported version as if a client had written it. Do not queue a replica. Only replicas
         // already have a replication status.
@@ -234,8 +268,11 @@ pub fn apply_replication_rules(
             attributes,
             ..
         } => {
-            if ReplicationStatus::from_headers(&manifest.headers).is_none()
-                && let Some(replication_config) = ReplicationConfig::from_settings(settings)
+            if ReplicationStatus::from_headers(&manifest.headers).is_some() {
+                if feature_level >= CAUTIOUS_REPLICATION_LEVEL {
+                    attributes.replaced_ms = now_ms();
+                }
+            } else if let Some(replication_config) = ReplicationConfig::from_settings(settings)
                 && replication_config
                     .rule_for(key.as_str(), attributes)
                     .is_some()
@@ -265,8 +302,6 @@ pub fn apply_replication_rules(
         ReplicationStatus::Pending.write_to(&mut manifest.headers);
     }
     match command {
-        // As in S3, do not replicate delete markers created by lifecycle rules. Those are the only
-        // delete markers that are requested with a `Version` precondition.
         IndexCommand::DeleteVersion {
             bucket,
             key,
@@ -274,15 +309,13 @@ pub fn apply_replication_rules(
             marker_params,
             deleted_ms,
             ..
-        } if !matches!(conditions.precondition, Precondition::Version(_)) => {
-            IndexCommand::AddReplicatedMarker {
-                bucket,
-                key,
-                conditions,
-                marker_params,
-                deleted_ms,
-            }
-        }
+        } => IndexCommand::AddReplicatedMarker {
+            bucket,
+            key,
+            conditions,
+            marker_params,
+            deleted_ms,
+        },
         command => command,
     }
 }

@@ -11,8 +11,8 @@ use super::DOCUMENT_NAME;
 use crate::conditions::parse_etag;
 use crate::identity::VersionIdentity;
 use crate::rejection::Rejection;
-use crate::requester::AccessRequest;
-use crate::transfer::{Authorize as _, AuthorizedBucket};
+use crate::requester::{AccessRequest, LookupAuthorizer};
+use crate::transfer::{Authorize as _, AuthorizedBucket, ReadError, ReadRange};
 use crate::{Backend, OpError};
 use tenfour_metadata_client::api::index::replication::ReplicationStatus;
 use tenfour_metadata_client::api::{Bucket, Config, IndexCommand};
@@ -136,6 +136,38 @@ impl ReplicaIdentity {
             return Ok(());
         }
         check_with_config(&*backend.refresh_config().await?)
+    }
+
+    /// A null version replaces the key's existing one for good. Fails if that would happen, unless
+    /// the requester may delete versions.
+    pub async fn check_destroys_no_version(
+        &self,
+        backend: &dyn Backend,
+        access_request: &AccessRequest,
+        key: &ObjectKey,
+    ) -> Result<(), OpError> {
+        if !self.0.id.is_null() {
+            return Ok(());
+        }
+        let authorizer = LookupAuthorizer(access_request);
+        let version = Some(VersionRef::Null);
+        let attributes = match backend
+            .get(&authorizer, key, version, ReadRange::Head)
+            .await
+        {
+            Ok(object) => object.attributes,
+            Err(
+                ReadError::NoSuchKey | ReadError::NoSuchVersion | ReadError::DeleteMarker { .. },
+            ) => return Ok(()),
+            Err(error) => return Err(error.into()),
+        };
+        let deletion = access_request
+            .for_actions(&["s3:DeleteObjectVersion"], Some(key.as_str()))
+            .with_object_attributes(Some(attributes));
+        match deletion.is_allowed(&backend.config()) {
+            true => Ok(()),
+            false => Err(OpError::PreconditionFailed),
+        }
     }
 
     /// Stores the original's identity and the `REPLICA` status in the headers of a new object or

@@ -13,7 +13,6 @@ use crate::{Backend, OpError};
 use parking_lot::Mutex;
 use std::borrow::Cow;
 use std::sync::Arc;
-use tenfour_access::session::SessionSubject;
 use tenfour_access::{
     ACCOUNT_ID, ApplicablePolicies, ConditionContext, Decision, Identity, PrincipalKind,
     condition_keys,
@@ -67,6 +66,8 @@ enum ObjectState {
     Unknown,
     Absent,
     Present(Attributes),
+    /// The object is assumed to have whichever tags allow the request.
+    FavorableTags,
 }
 
 impl AccessRequest {
@@ -265,7 +266,7 @@ impl AccessRequest {
     pub fn object_attributes(&self) -> Option<&Attributes> {
         match &self.details.object_state {
             ObjectState::Present(attributes) => Some(attributes),
-            ObjectState::Unknown | ObjectState::Absent => None,
+            _ => None,
         }
     }
 
@@ -279,7 +280,7 @@ impl AccessRequest {
     pub fn is_stale_for(&self, attributes: &Attributes) -> bool {
         match &self.details.object_state {
             ObjectState::Unknown => false,
-            ObjectState::Absent => true,
+            ObjectState::Absent | ObjectState::FavorableTags => true,
             ObjectState::Present(object_attributes) => object_attributes != attributes,
         }
     }
@@ -541,6 +542,9 @@ impl AccessRequest {
         {
             context.add(&format!("s3:ExistingObjectTag/{tag_name}"), &**value);
         }
+        if matches!(self.details.object_state, ObjectState::FavorableTags) {
+            context.assume_favorable_object_tags();
+        }
         let context = Arc::new(context);
         *cached_context = Some((identity.clone(), context.clone()));
         context
@@ -591,23 +595,8 @@ fn identity_policies_use_tags(config: &Config) -> bool {
 }
 
 impl Authorize for AccessRequest {
-    /// Returns the name of the user that this request counts against when the gateway shares
-    /// resources fairly among users. A session counts as its user or role, so that opening more
-    /// sessions does not increase a user's share.
-    fn fair_queue_name(&self) -> &str {
-        match self
-            .requester
-            .session
-            .as_ref()
-            .map(|session| &session.subject)
-        {
-            None => &self.requester.access_key,
-            Some(
-                SessionSubject::User { access_key, .. }
-                | SessionSubject::Federated { access_key, .. },
-            ) => access_key,
-            Some(SessionSubject::Role { id, .. }) => id,
-        }
+    fn fair_queue_name(&self, config: &Config) -> String {
+        self.requester.account_name(config)
     }
 
     fn check(&self, config: &Config) -> Result<Bucket, AccessError> {
@@ -675,8 +664,17 @@ impl LookupAuthorizer<'_> {
 }
 
 impl Authorize for LookupAuthorizer<'_> {
-    fn fair_queue_name(&self) -> &str {
-        self.0.fair_queue_name()
+    fn fair_queue_name(&self, config: &Config) -> String {
+        self.0.fair_queue_name(config)
+    }
+
+    /// A request that is denied whatever the object's tags are must cost the other store nothing.
+    fn may_read_import_source(&self, config: &Config) -> bool {
+        let details = AccessDetails {
+            object_state: ObjectState::FavorableTags,
+            ..self.0.details.clone_without_cached_context()
+        };
+        self.0.with_details(details).is_allowed(config)
     }
 
     fn check(&self, config: &Config) -> Result<Bucket, AccessError> {

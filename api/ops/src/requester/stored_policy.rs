@@ -4,6 +4,7 @@
 //! The text and the ids share one document so that they change atomically. A NUL cannot occur in
 //! the text, which is JSON.
 
+use serde_json::Value;
 use tenfour_access::policy::PrincipalIds;
 use tenfour_access::{Policy, PolicyError};
 use tenfour_metadata_client::api::cluster::BucketSettings;
@@ -50,9 +51,48 @@ impl<'a> StoredPolicy<'a> {
         format!("{}\0{}", self.text, serde_json::json!(self.principal_ids))
     }
 
+    /// Returns a document in which no principal refers to the removed user whose id was
+    /// `access_key`, or `None` if the policy has no such principal. A new user with that access key
+    /// would otherwise be taken for the removed one.
+    pub fn document_without_user(&self, access_key: &str, feature_level: Level) -> Option<String> {
+        let removed_id = format!("removed:{access_key}");
+        let mut policy: Value = serde_json::from_str(self.text).ok()?;
+        let mut has_text_changed = false;
+        for statement in one_or_many(policy.get_mut("Statement")) {
+            for pointer in ["/Principal/CanonicalUser", "/NotPrincipal/CanonicalUser"] {
+                for id in one_or_many(statement.pointer_mut(pointer)) {
+                    if *id == access_key {
+                        *id = Value::from(removed_id.as_str());
+                        has_text_changed = true;
+                    }
+                }
+            }
+        }
+        let mut principal_ids = self.principal_ids.clone();
+        for id in principal_ids.values_mut().filter(|id| *id == access_key) {
+            id.clone_from(&removed_id);
+        }
+        let changed_text = has_text_changed.then(|| policy.to_string());
+        (has_text_changed || principal_ids != self.principal_ids).then(|| {
+            StoredPolicy {
+                text: changed_text.as_deref().unwrap_or(self.text),
+                principal_ids,
+            }
+            .to_document(feature_level)
+        })
+    }
+
     /// Parses the policy without the validation that applies to new policies. Another release may
     /// have stored it under different validation rules.
     pub fn parse(&self) -> Result<Policy, PolicyError> {
         Ok(Policy::parse_resource(self.text)?.with_principal_ids(&self.principal_ids))
+    }
+}
+
+fn one_or_many(value: Option<&mut Value>) -> &mut [Value] {
+    match value {
+        Some(Value::Array(values)) => values,
+        Some(value) => std::slice::from_mut(value),
+        None => &mut [],
     }
 }

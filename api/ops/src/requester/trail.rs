@@ -45,6 +45,7 @@ struct TrailState {
     error_code: Option<String>,
     admin_arguments: Option<String>,
     other_object_trails: Vec<Arc<AuditTrail>>,
+    form_access_key: Option<String>,
 }
 
 impl AuditTrail {
@@ -103,6 +104,16 @@ impl AuditTrail {
     /// Records the arguments of an admin command. They must not include secrets.
     pub fn record_admin_arguments(&self, admin_arguments: String) {
         self.0.lock().admin_arguments = Some(admin_arguments);
+    }
+
+    /// Records the access key that signed a POST form. Other requests have theirs in a header or in
+    /// the URL.
+    pub fn record_form_access_key(&self, access_key: &str) {
+        self.0.lock().form_access_key = Some(access_key.to_owned());
+    }
+
+    pub fn form_access_key(&self) -> Option<String> {
+        self.0.lock().form_access_key.clone()
     }
 
     /// Returns the first of [`AuditTrail::entries`].

@@ -315,15 +315,15 @@ impl TokenService {
     }
 
     /// Connects to a client's queue pair. The connection serves any number of transfers, but only
-    /// for requests signed with the access key `owner_access_key`.
+    /// for requests signed with the access key `owner`.
     pub async fn connect(
         &self,
-        owner_access_key: &str,
+        owner: &str,
         request: &Connect,
     ) -> Result<ConnectResponse, TransferError> {
         let open_device = self.get_or_open_device().await?;
         let (user_connection, session_permit) = (
-            open_device.register_connection(owner_access_key)?,
+            open_device.register_connection(owner)?,
             self.sessions.acquire_permit()?,
         );
         let queue_pair = open_device
@@ -341,7 +341,7 @@ impl TokenService {
             open_device.new_allocator(&user_connection),
         );
         let session_id = self.sessions.add_connection(Connection::new(
-            owner_access_key,
+            owner,
             queue_pair,
             allocator,
             user_connection,
@@ -355,20 +355,20 @@ impl TokenService {
     }
 
     /// Closes a connection, if it exists and belongs to this user.
-    pub fn disconnect(&self, owner_access_key: &str, session_id: SessionId) {
-        self.sessions.disconnect(owner_access_key, session_id);
+    pub fn disconnect(&self, owner: &str, session_id: SessionId) {
+        self.sessions.disconnect(owner, session_id);
     }
 
     async fn get_or_open_connection(
         &self,
-        owner_access_key: &str,
+        owner: &str,
         client_memory: &DescriptorMemory,
     ) -> Result<ConnectionGuard, TransferError> {
         let (dc_target_number, gid, lid) = match client_memory.route {
             MemoryRoute::Connection(session_id) => {
                 return self
                     .sessions
-                    .borrow_connection(owner_access_key, session_id)
+                    .borrow_connection(owner, session_id)
                     .ok_or_else(|| match self.unavailable_reason() {
                         Some(reason) => TransferError::NotSupported(reason),
                         None => TransferError::InvalidDescriptor(
@@ -384,13 +384,13 @@ impl TokenService {
                 lid,
             } => (target_number, gid, lid),
         };
-        if owner_access_key.is_empty() {
+        if owner.is_empty() {
             let message = "RDMA transfers require a signed request: send the body over HTTP.";
             return Err(TransferError::NotSupported(message.to_owned()));
         }
         let open_device = self.get_or_open_device().await?;
         let (user_connection, session_permit) = (
-            open_device.register_connection(owner_access_key)?,
+            open_device.register_connection(owner)?,
             self.sessions.acquire_permit()?,
         );
         let dc_target = DcTarget {
@@ -410,7 +410,7 @@ impl TokenService {
         })?;
         let allocator = open_device.new_allocator(&user_connection);
         Ok(ConnectionGuard::single_use(Connection::new(
-            owner_access_key,
+            owner,
             queue_pair,
             allocator,
             user_connection,
@@ -422,13 +422,12 @@ impl TokenService {
     /// the source is first read.
     pub async fn open_body_from_client_memory(
         &self,
-        owner_access_key: &str,
+        owner: &str,
         client_memory: &DescriptorMemory,
         expected_checksums: ExpectedChecksums,
     ) -> Result<RdmaBodySource, TransferError> {
         let pull = PullTransfer::new(
-            self.get_or_open_connection(owner_access_key, client_memory)
-                .await?,
+            self.get_or_open_connection(owner, client_memory).await?,
             client_memory.remote_address,
             client_memory.bytes,
         );
@@ -447,15 +446,13 @@ impl TokenService {
     /// `window_bytes` in flight.
     pub async fn write_to_client(
         &self,
-        owner_access_key: &str,
+        owner: &str,
         client_memory: &DescriptorMemory,
         body: &mut dyn BodyStream,
         body_len: u64,
         window_bytes: u32,
     ) -> Result<(), WriteToClientError> {
-        let connection = self
-            .get_or_open_connection(owner_access_key, client_memory)
-            .await?;
+        let connection = self.get_or_open_connection(owner, client_memory).await?;
         if body_len > client_memory.bytes {
             let message = format!(
                 "The requested range has {body_len} bytes, but the buffer in the request's RDMA \
@@ -517,9 +514,9 @@ impl TokenService {
 }
 
 impl OpenDevice {
-    fn register_connection(&self, owner_access_key: &str) -> Result<UserConnection, TransferError> {
+    fn register_connection(&self, owner: &str) -> Result<UserConnection, TransferError> {
         self.users
-            .register_connection(owner_access_key)
+            .register_connection(owner)
             .ok_or(TransferError::ResourcesExhausted(
                 "this user has too many RDMA connections and prepared transfers",
             ))

@@ -10,7 +10,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 /// A transfer that was prepared but has not run yet.
 pub(super) struct PendingTransfer {
-    pub(super) owner_access_key: String,
+    pub(super) owner: String,
     pub(super) transfer: NegotiatedTransfer,
     pub(super) expires_at: Instant,
 }
@@ -36,8 +36,8 @@ pub(super) struct SessionPermits {
 }
 
 impl PendingTransfer {
-    pub(super) fn owner_access_key(&self) -> &str {
-        &self.owner_access_key
+    pub(super) fn owner(&self) -> &str {
+        &self.owner
     }
 
     pub(super) fn is_expired_or_broken(&self, now: Instant) -> bool {

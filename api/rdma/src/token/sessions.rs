@@ -37,7 +37,7 @@ struct SessionTable {
 
 /// A local queue pair connected to a client's queue pair.
 pub(super) struct Connection {
-    owner_access_key: String,
+    owner: String,
     /// Declared before the permits, so that the queue pair is dropped before they are released.
     queue_pair: ForeignPair,
     allocator: ClientAllocator,
@@ -53,7 +53,7 @@ struct ConnectionActivity {
 
 impl Connection {
     pub(super) fn new(
-        owner_access_key: &str,
+        owner: &str,
         queue_pair: ForeignPair,
         allocator: ClientAllocator,
         per_user_permit: UserConnection,
@@ -64,7 +64,7 @@ impl Connection {
             last_used_at: Instant::now(),
         });
         Self {
-            owner_access_key: owner_access_key.to_owned(),
+            owner: owner.to_owned(),
             queue_pair,
             allocator,
             activity,
@@ -159,17 +159,13 @@ impl RdmaSessions {
         id
     }
 
-    /// Returns a connection for one request to use, if it belongs to `owner_access_key`.
-    pub(super) fn borrow_connection(
-        &self,
-        owner_access_key: &str,
-        id: SessionId,
-    ) -> Option<ConnectionGuard> {
+    /// Returns a connection for one request to use, if it belongs to `owner`.
+    pub(super) fn borrow_connection(&self, owner: &str, id: SessionId) -> Option<ConnectionGuard> {
         let table = self.table.lock();
         let connection = table
             .connections
             .get(&id)
-            .filter(|connection| connection.owner_access_key == owner_access_key)?
+            .filter(|connection| connection.owner == owner)?
             .clone();
         connection.activity.lock().active_request_count += 1;
         Some(ConnectionGuard {
@@ -178,13 +174,13 @@ impl RdmaSessions {
         })
     }
 
-    pub(super) fn disconnect(&self, owner_access_key: &str, id: SessionId) {
+    pub(super) fn disconnect(&self, owner: &str, id: SessionId) {
         let removed_connection = {
             let mut table = self.table.lock();
             let is_owner = table
                 .connections
                 .get(&id)
-                .is_some_and(|connection| connection.owner_access_key == owner_access_key);
+                .is_some_and(|connection| connection.owner == owner);
             if is_owner {
                 table.connections.remove(&id)
             } else {
@@ -197,17 +193,17 @@ impl RdmaSessions {
         }
     }
 
-    /// Removes and returns a prepared transfer, if it belongs to `owner_access_key`.
+    /// Removes and returns a prepared transfer, if it belongs to `owner`.
     pub(super) fn take_prepared_transfer(
         &self,
-        owner_access_key: &str,
+        owner: &str,
         id: SessionId,
     ) -> Option<PendingTransfer> {
         let mut table = self.table.lock();
         let is_owner = table
             .prepared_transfers
             .get(&id)
-            .is_some_and(|transfer| transfer.owner_access_key() == owner_access_key);
+            .is_some_and(|transfer| transfer.owner() == owner);
         if is_owner {
             table.prepared_transfers.remove(&id)
         } else {

@@ -35,7 +35,7 @@ impl TokenService {
     /// Prepares a transfer for a user who has already been authorized.
     pub async fn prepare_transfer(
         &self,
-        owner_access_key: &str,
+        owner: &str,
         prepare_request: PrepareRequest,
     ) -> Result<ConnectResponse, TransferError> {
         let device = self.get_or_open_device().await?;
@@ -44,7 +44,7 @@ impl TokenService {
             return Err(TransferError::TooLarge { max_bytes });
         }
         let (user_connection, session_permit) = (
-            device.register_connection(owner_access_key)?,
+            device.register_connection(owner)?,
             self.sessions.acquire_permit()?,
         );
         let allocator = device.new_allocator(&user_connection);
@@ -89,7 +89,7 @@ impl TokenService {
         };
         let expires_at = Instant::now() + self.config.ready_timeout.scaled();
         let session_id = self.sessions.add_prepared_transfer(PendingTransfer {
-            owner_access_key: owner_access_key.to_owned(),
+            owner: owner.to_owned(),
             transfer: negotiated_transfer,
             expires_at,
         });
@@ -104,12 +104,12 @@ impl TokenService {
     /// ready. Removes the transfer from the session table, even on failure.
     pub async fn take_and_connect_transfer(
         &self,
-        owner_access_key: &str,
+        owner: &str,
         ready_request: &ReadyRequest,
     ) -> Result<NegotiatedTransfer, TransferError> {
         let prepared_transfer = self
             .sessions
-            .take_prepared_transfer(owner_access_key, ready_request.session)
+            .take_prepared_transfer(owner, ready_request.session)
             .ok_or(TransferError::NoSuchTransfer)?;
         let mut negotiated_transfer = prepared_transfer.transfer;
         if negotiated_transfer.prepare_request.cookie != ready_request.cookie {
@@ -135,11 +135,8 @@ impl TokenService {
     }
 
     /// Cancels a transfer, if it exists and belongs to this user.
-    pub fn cancel_transfer(&self, owner_access_key: &str, session_id: SessionId) {
-        drop(
-            self.sessions
-                .take_prepared_transfer(owner_access_key, session_id),
-        );
+    pub fn cancel_transfer(&self, owner: &str, session_id: SessionId) {
+        drop(self.sessions.take_prepared_transfer(owner, session_id));
     }
 }
 

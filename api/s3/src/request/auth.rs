@@ -2,6 +2,7 @@
 
 pub mod conditions;
 
+use super::active::ConnectionUser;
 use super::headers::{joined_header_values, reject_unsupported};
 use super::subresource::reject_unknown_subresource;
 use super::{host, normalize};
@@ -168,6 +169,11 @@ impl S3Access for AccessCheck {
             )
             .await
             .map_err(to_s3_error)?;
+        if let Some(connection_user) = context.extensions_mut().get::<Arc<ConnectionUser>>() {
+            connection_user
+                .admit(&requester, &self.backend.config())
+                .map_err(to_s3_error)?;
+        }
         context.extensions_mut().insert(access_request);
         if let Some(replica_identity) = replica_identity {
             context.extensions_mut().insert(replica_identity);

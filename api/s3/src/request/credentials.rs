@@ -40,8 +40,8 @@ impl SecretKeyProvider {
 
 fn lookup_secret_key(config: &Config, access_key: &str) -> Option<SecretKey> {
     match config.users.get(access_key) {
-        Some(user) => user
-            .enabled
+        // Release d580d240 could store an empty secret for root, with which anybody can sign.
+        Some(user) => (user.enabled && !user.secret_key.is_empty())
             .then(|| SecretKey::from(user.secret_key.clone())),
         None if sessions::is_session_access_key(access_key) => sessions::session_keyring(config)
             .map(|keyring| SecretKey::from(keyring.derive_secret_key(access_key))),

@@ -3,9 +3,11 @@
 //! - `guard` validates the request.
 //! - [`signature`] checks how it is signed.
 //! - [`credentials`] and [`session`] identify the requester, and `auth` authorizes the request.
+//! - `active` counts the requests in progress by user, and ends those of a disabled user.
 //! - [`host`] determines the bucket.
 //! - `normalize` and `form` rewrite the request for the S3 library (`s3s`).
 
+pub(crate) mod active;
 pub(crate) mod auth;
 pub mod credentials;
 pub(crate) mod form;

@@ -5,12 +5,13 @@
 
 use super::normalize::dates;
 use crate::errors::{self, Rejection};
-use crate::query::Query;
+use crate::query::{Query, percent_decode};
 use hyper::header::HeaderValue;
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, Uri, header};
 use s3s::S3ErrorCode;
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
+use tenfour_types::sigv4::{self, CanonicalRequest};
 use time::format_description::BorrowedFormatItem;
 use time::macros::format_description;
 use time::{Duration, OffsetDateTime, UtcOffset};
@@ -344,6 +345,109 @@ pub fn copy_date_header(headers: &mut HeaderMap, signature: &SignatureKind) {
     if let Some(amz_date) = amz_date.and_then(|amz_date| HeaderValue::from_str(&amz_date).ok()) {
         headers.insert(AMZ_DATE_HEADER, amz_date);
     }
+}
+
+/// Returns the names of the headers that a SigV4 signature covers, separated by semicolons.
+fn signed_header_list(headers: &HeaderMap, query: Option<&str>) -> Option<String> {
+    match headers.get(header::AUTHORIZATION) {
+        Some(value) => {
+            authorization_field(value.to_str().ok()?, "SignedHeaders").map(str::to_owned)
+        }
+        None => Query::parse(query)?
+            .get("X-Amz-SignedHeaders")
+            .map(str::to_owned),
+    }
+}
+
+/// Puts back signed headers that proxies remove: Caddy and Traefik drop `Content-Length: 0`, and
+/// nginx drops `Expect`. Each has only one possible value, which the signature then confirms.
+pub fn restore_dropped_headers(parts: &mut Parts) {
+    let Some(signed_headers) = signed_header_list(&parts.headers, parts.uri.query()) else {
+        return;
+    };
+    for name in signed_headers.split(';') {
+        let (name, value) = match name {
+            "expect" => (header::EXPECT, "100-continue"),
+            "content-length" if !parts.headers.contains_key(header::TRANSFER_ENCODING) => {
+                (header::CONTENT_LENGTH, "0")
+            }
+            _ => continue,
+        };
+        parts
+            .headers
+            .entry(name)
+            .or_insert(HeaderValue::from_static(value));
+    }
+}
+
+/// Returns the canonical request and the string to sign of a SigV4 request, as it arrived. A client
+/// can compare them with its own to find what a proxy has changed.
+pub fn describe_signed_request(
+    method: &Method,
+    uri: &Uri,
+    headers: &HeaderMap,
+) -> Option<(String, String)> {
+    let query = Query::parse(uri.query())?;
+    let header_text = |name: &str| headers.get(name)?.to_str().ok();
+    let (credential, timestamp, payload_hash) = match header_text("authorization") {
+        Some(authorization) => (
+            credential_field(authorization)?,
+            header_text(AMZ_DATE_HEADER).or_else(|| header_text("date"))?,
+            header_text("x-amz-content-sha256")?,
+        ),
+        None => (
+            query.get("X-Amz-Credential")?,
+            query.get("X-Amz-Date")?,
+            "UNSIGNED-PAYLOAD",
+        ),
+    };
+    let signed_names = signed_header_list(headers, uri.query())?.to_ascii_lowercase();
+    let signed_names: BTreeSet<&str> = signed_names.split(';').collect();
+    let values: Vec<String> = signed_names
+        .iter()
+        .map(|name| displayed_header_value(headers, name))
+        .collect();
+    let signed_headers: Vec<_> = signed_names
+        .into_iter()
+        .zip(values.iter().map(String::as_str))
+        .collect();
+    let request = CanonicalRequest {
+        method: method.as_str(),
+        path: &sigv4::encode_path(&percent_decode(uri.path(), false)?),
+        query: &sigv4::canonical_query(
+            query.pairs().filter(|(name, _)| *name != "X-Amz-Signature"),
+        ),
+        headers: &signed_headers,
+        payload_hash,
+    };
+    let (_, scope) = split_credential(credential)?;
+    Some((request.to_text(), request.string_to_sign(timestamp, scope)))
+}
+
+/// Returns a header's canonical value. Headers that a proxy may have added for the gateway's eyes
+/// only are hidden, because anybody can list them as signed.
+fn displayed_header_value(headers: &HeaderMap, name: &str) -> String {
+    const SHOWN_PREFIXES: [&str; 10] = [
+        "host",
+        "x-amz-",
+        "amz-",
+        "content-",
+        "accept",
+        "if-",
+        "range",
+        "date",
+        "expect",
+        "user-agent",
+    ];
+    if !SHOWN_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
+        return "HIDDEN".to_owned();
+    }
+    let normalize = |value: &HeaderValue| {
+        let text = String::from_utf8_lossy(value.as_bytes());
+        text.split_ascii_whitespace().collect::<Vec<_>>().join(" ")
+    };
+    let values: Vec<String> = headers.get_all(name).iter().map(normalize).collect();
+    values.join(",")
 }
 
 /// Rewrites a SigV4 `Authorization` header into the exact field order and punctuation that s3s

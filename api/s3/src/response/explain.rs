@@ -3,10 +3,10 @@
 use super::xml::echo_if_valid_xml;
 use crate::errors::BUCKET_REGION_HEADER;
 use crate::query::{Query, percent_decode};
-use crate::request::host;
-use hyper::header::{CONTENT_LENGTH, CONTENT_RANGE, HOST, HeaderValue};
+use crate::request::{host, signature};
+use hyper::header::{CONTENT_LENGTH, CONTENT_RANGE};
 use hyper::http::request::Parts;
-use hyper::{HeaderMap, Uri};
+use hyper::{HeaderMap, Method, Uri};
 use quick_xml::escape::minimal_escape;
 use s3s::{Body, HttpResponse};
 
@@ -28,34 +28,36 @@ const DEFAULT_MESSAGES: [(&str, &str); 2] = [
 /// The request details that an error response echoes.
 pub struct RequestErrorContext<'a> {
     request_id: &'a str,
+    method: Method,
     uri: Uri,
-    host: Option<HeaderValue>,
+    headers: HeaderMap,
     virtual_host_domain: Option<&'a str>,
-    has_copy_source: bool,
 }
 
 impl<'a> RequestErrorContext<'a> {
-    /// Saves the request's URI and host without parsing them. Most requests succeed, and so never
+    /// Saves the request's URI and headers without parsing them. Most requests succeed, and so never
     /// need these details.
     pub fn new(parts: &Parts, request_id: &'a str, virtual_host_domain: Option<&'a str>) -> Self {
-        let (uri, host) = (parts.uri.clone(), parts.headers.get(HOST).cloned());
         Self {
             request_id,
-            uri,
-            host,
+            method: parts.method.clone(),
+            uri: parts.uri.clone(),
+            headers: parts.headers.clone(),
             virtual_host_domain,
-            has_copy_source: parts.headers.contains_key("x-amz-copy-source"),
         }
     }
 
     fn error_fields(&self, code: &str) -> Vec<(&'static str, Option<String>)> {
-        let headers: HeaderMap = self.host.iter().map(|host| (HOST, host.clone())).collect();
+        let (canonical_request, string_to_sign) = (code == "SignatureDoesNotMatch")
+            .then(|| signature::describe_signed_request(&self.method, &self.uri, &self.headers))
+            .flatten()
+            .unzip();
         // For a copy request, a NoSuch* error may refer to the source object, whereas the path
         // names the destination. Omit the bucket and key from such an error.
-        let may_concern_copy_source =
-            self.has_copy_source && matches!(code, "NoSuchBucket" | "NoSuchKey" | "NoSuchVersion");
+        let may_concern_copy_source = self.headers.contains_key("x-amz-copy-source")
+            && matches!(code, "NoSuchBucket" | "NoSuchKey" | "NoSuchVersion");
         let (bucket, key) =
-            host::bucket_and_encoded_key(&headers, &self.uri, self.virtual_host_domain)
+            host::bucket_and_encoded_key(&self.headers, &self.uri, self.virtual_host_domain)
                 .filter(|_| !may_concern_copy_source)
                 .unzip();
         let query = Query::parse(self.uri.query()).unwrap_or_default();
@@ -68,6 +70,8 @@ impl<'a> RequestErrorContext<'a> {
             ),
             ("VersionId", query.get("versionId").map(str::to_owned)),
             ("UploadId", query.get("uploadId").map(str::to_owned)),
+            ("StringToSign", string_to_sign),
+            ("CanonicalRequest", canonical_request),
             ("Resource", Some(self.uri.path().to_owned())),
             ("RequestId", Some(self.request_id.to_owned())),
             ("HostId", Some(self.request_id.to_owned())),

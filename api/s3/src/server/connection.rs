@@ -12,15 +12,16 @@ use super::handler::RequestHandler;
 use super::header_case;
 use super::listen_socket::{ACCEPT_RETRY_DELAY, ListenSocket, ServerStartError};
 use super::request_log::Peer;
-use super::socket::{Socket, linger, tls_session};
+use super::socket::{Socket, SocketControl, linger, tls_session};
 use super::tls::handshake_if_tls;
 use crate::HttpConfig;
 use crate::routes::RouteProvider;
 use futures::future::BoxFuture;
-use hyper::body::Incoming;
+use hyper::body::{Body as _, Incoming};
+use hyper::header::EXPECT;
 use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
-use hyper::{Request, Response};
+use hyper::{Request, Response, Version};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use s3s::HttpError;
 use std::future::{Future, poll_fn};
@@ -28,6 +29,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 use tenfour_api_rdma::token::TokenService;
 use tenfour_ops::Backend;
@@ -39,7 +41,13 @@ use tokio::time::{Instant, timeout_at};
 use tracing::{debug, warn};
 
 /// Timeout for reading a request's headers. Also the idle timeout of a connection.
-const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(60);
+///
+/// It exceeds the idle timeouts of common load balancers, of which Google's is the longest with
+/// 600 s. A balancer would otherwise send a request just as the connection closes. Waiting
+/// connections do no harm, because they are evicted at the connection limit.
+const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(620);
+/// Headers that show that a request has passed through a proxy.
+const PROXY_HEADERS: [&str; 3] = ["x-forwarded-for", "forwarded", "via"];
 /// Maximum size of the socket read buffer, which also limits the size of a request's headers.
 const READ_BUFFER_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of request headers. It admits the largest allowed user metadata, even if that is
@@ -211,6 +219,11 @@ impl Server {
                 None => std::future::pending().await,
             }
         });
+        let mut revocation_checks = pin!(
+            limiter
+                .active_requests
+                .abort_revoked_requests(handler.backend())
+        );
         loop {
             let accept_future = async {
                 let (stream, peer_address) = listener.accept().await?;
@@ -231,6 +244,7 @@ impl Server {
             tokio::select! {
                 () = &mut stop_signal => return,
                 () = &mut certificate_watcher => unreachable!("the TLS file watcher never returns"),
+                () = &mut revocation_checks => unreachable!("the revocation checks never end"),
                 accept_result = accept_future => match accept_result {
                     Ok((stream, peer, permit)) => {
                         let (tls, connection_shortage, keep_alive) = (tls.clone(), connection_shortage.clone(), connection_set.keep_alive);
@@ -275,7 +289,13 @@ async fn run_connection(
     let (permit_for_service, peer_for_service) = (permit.clone(), peer.clone());
     let peer_address = peer.address;
     let response_extensions = header_case::header_case_extensions().await;
-    let service = service_fn(move |request: Request<Incoming>| {
+    let socket_control = socket.control();
+    let control_for_service = socket.control();
+    let service = service_fn(move |mut request: Request<Incoming>| {
+        prepare_socket(&control_for_service, &request);
+        request
+            .extensions_mut()
+            .insert(permit_for_service.user.clone());
         let (handler, progress, active_request) = (
             handler.clone(),
             permit_for_service.new_body_progress(),
@@ -295,17 +315,34 @@ async fn run_connection(
         .max_buf_size(READ_BUFFER_BYTES_MAX)
         .max_headers(HEADERS_MAX)
         .serve_connection(TokioIo::new(socket), service);
+    let mut was_evicted = false;
     let result = tokio::select! {
         // Poll the connection first, so that a request that has already arrived is served.
         biased;
-        result = poll_fn(|context| connection.poll_without_shutdown(context)) => Some(result),
+        result = poll_fn(|context| match connection.poll_without_shutdown(context) {
+            // hyper reports the end as soon as the last response is in its buffer.
+            Poll::Ready(Ok(())) if socket_control.is_write_blocked() => Poll::Pending,
+            poll => poll,
+        }) => Some(result),
         _ = stop_receiver.wait_for(|&stop| stop) => None,
-        () = permit.wait_for_eviction() => None,
+        () = permit.wait_for_eviction() => {
+            was_evicted = true;
+            None
+        }
+        () = permit.user.wait_for_revocation() => return,
     };
     let was_interrupted = result.is_none();
+    // Do not wait for the rest of a request's headers, which may never come.
+    let has_nothing_to_finish =
+        || was_evicted && permit.is_idle() && !socket_control.is_write_blocked();
     let result = match result {
         Some(result) => result,
-        None => finish_gracefully(&mut connection).await,
+        None => tokio::select! {
+            biased;
+            result = finish_gracefully(&mut connection) => result,
+            () = poll_fn(|_| if has_nothing_to_finish() { Poll::Ready(()) } else { Poll::Pending }) => return,
+            () = permit.user.wait_for_revocation() => return,
+        },
     };
     if let Err(error) = result {
         debug!(peer = %peer_address, %error, "S3 connection failed");
@@ -322,6 +359,26 @@ async fn run_connection(
     // finished lingering.
     drop(permit);
     linger_future.await;
+}
+
+/// Adapts the socket to what the request's client needs in order to read the response correctly.
+fn prepare_socket(control: &SocketControl, request: &Request<Incoming>) {
+    let headers = request.headers();
+    if request.version() == Version::HTTP_10 {
+        // In HTTP/1.0, which nginx uses by default, closing the connection is the normal end of a
+        // response of unknown length. Only a reset shows that the response was cut off.
+        control.reset_unless_shut_down();
+    } else if headers
+        .get(EXPECT)
+        .is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"100-continue"))
+        && (request.body().is_end_stream()
+            || PROXY_HEADERS.iter().any(|name| headers.contains_key(*name)))
+    {
+        // If botocore gets a final response without a `100 Continue`, it misreads the next response
+        // on that connection. A rejected upload closes the connection, but a proxy keeps its own
+        // connection to the client open.
+        control.ensure_continue(request.body().size_hint().exact().unwrap_or(u64::MAX));
+    }
 }
 
 /// Finishes the request in progress, and sends its whole response.

@@ -5,6 +5,7 @@
 use super::tracker::RequestTracker;
 use crate::body::idle::{IdleConnections, IdleKey, StalledUploaders};
 use crate::body::progress::BodyProgress;
+use crate::request::active::{ActiveRequests, ConnectionUser};
 use bytes::Bytes;
 use hyper::body::{Body, Frame, SizeHint};
 use parking_lot::Mutex;
@@ -32,11 +33,13 @@ pub struct ConnectionLimiter {
     idle_connections: Mutex<IdleConnections>,
     stalled_uploaders: Arc<StalledUploaders>,
     first_request_grace_period: Duration,
+    pub active_requests: ActiveRequests,
 }
 
 /// A permit for one connection, released on drop.
 pub struct ConnectionPermit {
     limiter: Arc<ConnectionLimiter>,
+    pub user: Arc<ConnectionUser>,
     eviction_signal: Arc<Notify>,
     /// The connection's key in `idle_connections`, while it is idle.
     idle_key: Mutex<Option<IdleKey>>,
@@ -66,6 +69,7 @@ impl ConnectionLimiter {
                 STALLED_UPLOADER_GRACE_PERIOD.scaled(),
             )),
             first_request_grace_period: FIRST_REQUEST_GRACE_PERIOD.scaled(),
+            active_requests: ActiveRequests::new(max_connections),
         })
     }
 
@@ -102,6 +106,7 @@ impl ConnectionLimiter {
         let (limiter, eviction_signal) = (self.clone(), Arc::default());
         let permit = Arc::new(ConnectionPermit {
             limiter,
+            user: self.active_requests.add_connection(),
             eviction_signal,
             idle_key: Mutex::default(),
             _semaphore_permit: semaphore_permit,
@@ -120,6 +125,11 @@ impl ConnectionPermit {
     /// Creates a progress tracker for a request body on this connection.
     pub fn new_body_progress(&self) -> BodyProgress {
         BodyProgress::new(self.limiter.stalled_uploaders.clone())
+    }
+
+    /// Whether no request is in progress. A request starts when all its headers have arrived.
+    pub fn is_idle(&self) -> bool {
+        self.idle_key.lock().is_some()
     }
 
     /// Marks the connection as busy.
@@ -186,6 +196,7 @@ impl Body for ResponseBody {
 
 impl Drop for ActiveRequest {
     fn drop(&mut self) {
+        self.0.user.finish_request();
         self.0.mark_idle(Instant::now());
     }
 }

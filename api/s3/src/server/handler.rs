@@ -28,7 +28,7 @@ use crate::service::Operations;
 use crate::service::bundle::{self, BundleRoute};
 use crate::service::rdma_control::{AnyBucketName, RdmaControlRoute};
 use hyper::body::{Body as _, Incoming};
-use hyper::header::{CONNECTION, EXPECT, HeaderName, HeaderValue};
+use hyper::header::{CONNECTION, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, StatusCode, Uri};
 use s3s::service::S3Service;
@@ -174,6 +174,10 @@ impl RequestHandler {
         })
     }
 
+    pub fn backend(&self) -> &dyn Backend {
+        &*self.backend
+    }
+
     /// Returns the service that transfers bodies by RDMA.
     pub fn rdma_token_service(&self) -> &Arc<TokenService> {
         &self.rdma_token_service
@@ -271,6 +275,7 @@ impl RequestHandler {
         );
         parts.extensions.insert(request_context);
         let method = parts.method.clone();
+        signature::restore_dropped_headers(&mut parts);
         let error_context =
             RequestErrorContext::new(&parts, &request_id, self.request_rules.domain.as_deref());
         let is_bucket_read = matches!(method, Method::GET | Method::HEAD)
@@ -282,10 +287,6 @@ impl RequestHandler {
             )
             .is_some();
         let cors_request = self.cors_handler.capture_request(&parts);
-        // hyper sends no "100 Continue" for an empty body. If botocore expects one, it mistakes the
-        // final response for it. botocore would then misread the next response on the connection,
-        // so the connection is closed below.
-        let was_continue_skipped = body.is_end_stream() && parts.headers.contains_key(EXPECT);
         if body.is_end_stream() {
             progress.mark_drained();
         }
@@ -306,7 +307,7 @@ impl RequestHandler {
         } else {
             self.dispatch(parts, body, &progress).await?
         };
-        if was_continue_skipped || !progress.is_drained() || self.backend.is_draining() {
+        if !progress.is_drained() || self.backend.is_draining() {
             // Announce the close, so that the client does not send its next request on this
             // connection.
             response
@@ -490,6 +491,13 @@ impl RequestHandler {
                 &requester.access_key,
                 &*self.backend,
             )?);
+        }
+        if let Some(request_context) = parts.extensions.get::<RequestContext>()
+            && !requester.is_anonymous()
+        {
+            request_context
+                .audit_trail()
+                .record_form_access_key(&requester.access_key);
         }
         parts.extensions.insert(requester);
         Ok(form::placeholder_request(parts, form_upload))

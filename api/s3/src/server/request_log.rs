@@ -210,7 +210,8 @@ impl RequestLogRecord {
             loggable_access_key: self
                 .request
                 .claimed_access_key()
-                .filter(|access_key| is_safe_to_log(access_key, config)),
+                .filter(|access_key| is_safe_to_log(access_key, config))
+                .or_else(|| self.request_context.audit_trail().form_access_key()),
             transport_header: headers.get(TRANSPORT_HEADER).cloned(),
             version_id: headers.get("x-amz-version-id").cloned(),
             object_size: size_from_content_range

@@ -3,9 +3,14 @@
 //! for a long time, as training jobs do while they checkpoint.
 //!
 //! Only time spent blocked on writes counts toward a stall.
+//!
+//! [`SocketControl`] does what the HTTP library offers no way to do.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tenfour_ops::pace::ShortageSignal;
@@ -47,9 +52,93 @@ pub fn tls_session(stream: &Stream) -> Option<&ServerConnection> {
     }
 }
 
+const CONTINUE_RESPONSE: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\n";
+
+/// An unread body has ended when nothing arrives for this long.
+const UNREAD_BODY_PAUSE_MAX: Duration = Duration::from_millis(250);
+
+/// The body of a rejected request. If the response came first, a proxy would close the connection
+/// to a client that is still sending, and the client would not see the error.
+struct UnreadBody {
+    remaining_bytes: u64,
+    deadline: Instant,
+    pause_timer: Pin<Box<Sleep>>,
+}
+
+impl UnreadBody {
+    fn new(remaining_bytes: u64) -> Self {
+        Self {
+            remaining_bytes,
+            deadline: Instant::now() + LINGER_TIMEOUT.scaled(),
+            pause_timer: Box::pin(tokio::time::sleep(UNREAD_BODY_PAUSE_MAX)),
+        }
+    }
+
+    /// Reads until the body has ended, or for at most `LINGER_TIMEOUT`.
+    fn poll_discard(
+        &mut self,
+        context: &mut Context<'_>,
+        stream: &mut (impl AsyncRead + Unpin),
+    ) -> Poll<io::Result<()>> {
+        let mut storage = [0; 16 << 10];
+        while self.remaining_bytes > 0 && Instant::now() < self.deadline {
+            let mut buffer = ReadBuf::new(&mut storage);
+            if Pin::new(&mut *stream)
+                .poll_read(context, &mut buffer)?
+                .is_pending()
+            {
+                return self.pause_timer.as_mut().poll(context).map(Ok);
+            }
+            self.remaining_bytes = match buffer.filled().len() {
+                0 => 0,
+                length => self.remaining_bytes.saturating_sub(length as u64),
+            };
+            let pause_end = Instant::now() + UNREAD_BODY_PAUSE_MAX;
+            self.pause_timer.as_mut().reset(pause_end);
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+/// Controls a [`Socket`] that the HTTP library owns.
+#[derive(Default)]
+pub struct SocketControl {
+    is_write_blocked: AtomicBool,
+    owes_continue: AtomicBool,
+    /// The size of the body that the owed `100 Continue` asks for.
+    awaited_body_bytes: AtomicU64,
+    resets_unless_shut_down: AtomicBool,
+}
+
+impl SocketControl {
+    /// Whether a part of a response is waiting for the client to read.
+    pub fn is_write_blocked(&self) -> bool {
+        self.is_write_blocked.load(Relaxed)
+    }
+
+    /// Makes the next response start with `100 Continue`, even if the request's body is never read.
+    /// An unread body of `body_bytes` is then discarded before the final response.
+    pub fn ensure_continue(&self, body_bytes: u64) {
+        self.awaited_body_bytes.store(body_bytes, Relaxed);
+        // The next bytes would otherwise be from the middle of the previous response.
+        self.owes_continue.store(!self.is_write_blocked(), Relaxed);
+    }
+
+    /// Makes the connection end with a TCP reset, unless it is shut down in order. That also holds
+    /// if the process is killed.
+    pub fn reset_unless_shut_down(&self) {
+        self.resets_unless_shut_down.store(true, Relaxed);
+    }
+}
+
 /// A client connection whose writes time out if the client stalls.
 pub struct Socket {
     stream: Stream,
+    control: Arc<SocketControl>,
+    /// The part of `CONTINUE_RESPONSE` that must be written before anything else.
+    unsent_continue: &'static [u8],
+    unread_body: Option<UnreadBody>,
+    resets_on_close: bool,
     connection_shortage: ShortageSignal,
     stall_window: Duration,
     max_stall_duration: Duration,
@@ -65,6 +154,10 @@ impl Socket {
     pub fn new(stream: Stream, connection_shortage: ShortageSignal) -> Self {
         Self {
             stream,
+            control: Arc::default(),
+            unsent_continue: &[],
+            unread_body: None,
+            resets_on_close: false,
             connection_shortage,
             stall_window: STALL_WINDOW.scaled(),
             max_stall_duration: STALL_DURATION_MAX.scaled(),
@@ -73,6 +166,52 @@ impl Socket {
             blocked_time_in_window: Duration::ZERO,
             bytes_written_in_window: 0,
         }
+    }
+
+    pub fn control(&self) -> Arc<SocketControl> {
+        self.control.clone()
+    }
+
+    fn set_resets_on_close(&mut self, resets_on_close: bool) -> io::Result<()> {
+        if std::mem::replace(&mut self.resets_on_close, resets_on_close) == resets_on_close {
+            return Ok(());
+        }
+        let tcp_stream = match &self.stream {
+            Either::Left(stream) => stream,
+            Either::Right(stream) => stream.get_ref().0,
+        };
+        #[allow(deprecated)] // Only a linger time above zero blocks the thread.
+        tcp_stream.set_linger(resets_on_close.then_some(Duration::ZERO))
+    }
+
+    /// Carries out the requests of [`SocketControl`], before `next_bytes` are written.
+    fn poll_prepare_write(
+        &mut self,
+        context: &mut Context<'_>,
+        next_bytes: &[u8],
+    ) -> Poll<io::Result<()>> {
+        self.set_resets_on_close(self.control.resets_unless_shut_down.load(Relaxed))?;
+        if self.control.owes_continue.swap(false, Relaxed)
+            && !next_bytes.starts_with(CONTINUE_RESPONSE)
+        {
+            self.unsent_continue = CONTINUE_RESPONSE;
+            self.unread_body = Some(UnreadBody::new(
+                self.control.awaited_body_bytes.load(Relaxed),
+            ));
+        }
+        while !self.unsent_continue.is_empty() {
+            let result = Pin::new(&mut self.stream).poll_write(context, self.unsent_continue);
+            match ready!(self.track_write(context, result))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                written_bytes => self.unsent_continue = &self.unsent_continue[written_bytes..],
+            }
+        }
+        if let Some(unread_body) = &mut self.unread_body {
+            self.control.is_write_blocked.store(true, Relaxed);
+            ready!(unread_body.poll_discard(context, &mut self.stream))?;
+            self.unread_body = None;
+        }
+        Poll::Ready(Ok(()))
     }
 
     fn record_write(&mut self, written_bytes: usize) {
@@ -116,6 +255,9 @@ impl Socket {
         context: &mut Context<'_>,
         result: Poll<io::Result<usize>>,
     ) -> Poll<io::Result<usize>> {
+        self.control
+            .is_write_blocked
+            .store(result.is_pending(), Relaxed);
         match result {
             Poll::Pending => self.check_stall(context),
             Poll::Ready(result) => {
@@ -152,6 +294,7 @@ impl AsyncWrite for Socket {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
+        ready!(self.poll_prepare_write(context, bytes))?;
         let result = Pin::new(&mut self.stream).poll_write(context, bytes);
         self.track_write(context, result)
     }
@@ -161,6 +304,8 @@ impl AsyncWrite for Socket {
         context: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        let first_slice = slices.first().map_or(&[][..], |slice| slice);
+        ready!(self.poll_prepare_write(context, first_slice))?;
         let result = Pin::new(&mut self.stream).poll_write_vectored(context, slices);
         self.track_write(context, result)
     }
@@ -175,6 +320,7 @@ impl AsyncWrite for Socket {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.set_resets_on_close(false)?;
         let result = Pin::new(&mut self.stream).poll_shutdown(context);
         self.track_flush(context, result)
     }

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tenfour_types::Scaled;
+use tenfour_types::text::without_byte_order_marks;
 use thiserror::Error;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
@@ -49,8 +50,10 @@ pub enum TlsError {
         path: PathBuf,
         block_kind: &'static str,
     },
+    #[error("TLS: the key {} is encrypted with a passphrase; decrypt it with `openssl pkey -in KEY -out NEW`", path.display())]
+    EncryptedKey { path: PathBuf },
     /// The certificate and key do not match, or the key type is unsupported.
-    #[error("TLS: the certificate {} cannot be used with the key {}: {source}", files.certificate.display(), files.key.display())]
+    #[error("TLS: the certificate {} cannot be used with the key {}: {source}. The server's own certificate must come first in its file, and match the key", files.certificate.display(), files.key.display())]
     UnusableKeyPair {
         files: TlsFiles,
         source: rustls::Error,
@@ -172,7 +175,8 @@ impl TlsFiles {
 
     fn read(&self) -> Result<PemContents, TlsError> {
         let read_file = |path: &Path| {
-            std::fs::read(path).map_err(|source| TlsError::Read {
+            let content = std::fs::read(path).map(|content| without_byte_order_marks(&content));
+            content.map_err(|source| TlsError::Read {
                 path: path.to_owned(),
                 source,
             })
@@ -195,6 +199,16 @@ impl PemContents {
             .map_err(|_| missing_block_error(&files.certificate, "certificate"))?;
         if certificate_chain.is_empty() {
             return Err(missing_block_error(&files.certificate, "certificate"));
+        }
+        // PKCS#8 says so in the block's label, and OpenSSL's traditional format in a header.
+        let key_text = String::from_utf8_lossy(&self.key_pem);
+        if ["BEGIN ENCRYPTED", "4,ENCRYPTED"]
+            .iter()
+            .any(|text| key_text.contains(text))
+        {
+            return Err(TlsError::EncryptedKey {
+                path: files.key.clone(),
+            });
         }
         let key = PrivateKeyDer::from_pem_slice(&self.key_pem)
             .map_err(|_| missing_block_error(&files.key, "private key"))?;

@@ -63,7 +63,7 @@ impl Operations {
                 .map_err(to_s3_error)?;
         write_encryption.add_to_headers(&mut object_headers);
         if let Some(replica_identity) = self
-            .checked_replica_identity(&request.extensions, &access_request)
+            .checked_replica_identity(&request.extensions, &access_request, &request.input.key)
             .await?
         {
             replica_identity.add_to_headers(&mut object_headers);
@@ -127,7 +127,7 @@ impl Operations {
         let access_request = extract_access_request(&request, &request.input.bucket)?;
         let input = request.input;
         if let Some(replica_identity) = self
-            .checked_replica_identity(&request.extensions, &access_request)
+            .checked_replica_identity(&request.extensions, &access_request, &input.key)
             .await?
         {
             let key = translate::parse_key(&input.key).map_err(to_s3_error)?;

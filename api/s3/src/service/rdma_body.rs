@@ -261,10 +261,10 @@ impl Operations {
             transient_checksum,
             stored_checksum_kinds,
         };
-        let access_key = extract_requester(request)?.access_key;
+        let owner = extract_requester(request)?.account_name(&self.backend.config());
         let open_result = self
             .rdma_token_service
-            .open_body_from_client_memory(&access_key, &client_memory, expected_checksums)
+            .open_body_from_client_memory(&owner, &client_memory, expected_checksums)
             .await;
         let mut rdma_source =
             open_result.map_err(|error| to_s3_error(self.count_and_convert_error(error)))?;
@@ -306,11 +306,11 @@ impl Operations {
             TransportSet,
         ),
     ) -> S3Result<Option<String>> {
-        let access_key = extract_requester(request)?.access_key;
+        let owner = extract_requester(request)?.account_name(&self.backend.config());
         let window_bytes = self.backend.direct_read_settings().window_bytes;
         match self
             .rdma_token_service
-            .write_to_client(&access_key, client_memory, body, byte_count, window_bytes)
+            .write_to_client(&owner, client_memory, body, byte_count, window_bytes)
             .await
         {
             Ok(()) => {}

@@ -134,7 +134,8 @@ impl RdmaControlRoute {
         request: &S3Request<Body>,
         requester: &Requester,
     ) -> Result<ControlResponse, Rejection> {
-        let (headers, access_key) = (SingleValueHeaders(&request.headers), &*requester.access_key);
+        let headers = SingleValueHeaders(&request.headers);
+        let owner = &requester.account_name(&self.backend.config());
         let path = request.uri.path();
         if ![
             CONNECT_PATH,
@@ -172,7 +173,7 @@ impl RdmaControlRoute {
                     Connect::from_headers(&headers).map_err(control_error_to_rejection)?;
                 let connect_response = self
                     .rdma_token_service
-                    .connect(access_key, &connect_request)
+                    .connect(owner, &connect_request)
                     .await?;
                 Ok(ControlResponse::new(
                     StatusCode::OK,
@@ -181,7 +182,7 @@ impl RdmaControlRoute {
             }
             DISCONNECT_PATH => {
                 self.rdma_token_service.disconnect(
-                    access_key,
+                    owner,
                     parse_session_id(&headers).map_err(control_error_to_rejection)?,
                 );
                 Ok(ControlResponse::new(StatusCode::NO_CONTENT, Vec::new()))
@@ -189,7 +190,7 @@ impl RdmaControlRoute {
             CANCEL_PATH => {
                 check_hipobj_protocol(&headers).map_err(control_error_to_rejection)?;
                 self.rdma_token_service.cancel_transfer(
-                    access_key,
+                    owner,
                     parse_session_id(&headers).map_err(control_error_to_rejection)?,
                 );
                 let response_headers = vec![(PROTOCOL, HIPOBJ_RC_V2.to_owned())];
@@ -259,7 +260,10 @@ impl RdmaControlRoute {
         }
         let prepare_response = self
             .rdma_token_service
-            .prepare_transfer(&requester.access_key, prepare_request)
+            .prepare_transfer(
+                &requester.account_name(&self.backend.config()),
+                prepare_request,
+            )
             .await?;
         Ok(ControlResponse::new(
             StatusCode::OK,
@@ -276,7 +280,10 @@ impl RdmaControlRoute {
             ReadyRequest::from_headers(headers).map_err(control_error_to_rejection)?;
         let mut transfer = self
             .rdma_token_service
-            .take_and_connect_transfer(&requester.access_key, &ready_request)
+            .take_and_connect_transfer(
+                &requester.account_name(&self.backend.config()),
+                &ready_request,
+            )
             .await?;
         let transfer_object = TransferObject::from_prepare(transfer.prepare_request())?;
         let access_request =

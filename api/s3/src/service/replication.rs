@@ -37,10 +37,16 @@ impl Operations {
         &self,
         extensions: &Extensions,
         access_request: &AccessRequest,
+        key: &str,
     ) -> S3Result<Option<ReplicaIdentity>> {
         let replica_identity = extensions.get::<ReplicaIdentity>().cloned();
-        if replica_identity.is_some() {
+        if let Some(replica_identity) = &replica_identity {
             ReplicaIdentity::check_bucket_accepts_replicas(&*self.backend, access_request)
+                .await
+                .map_err(to_s3_error)?;
+            let key = super::translate::parse_key(key).map_err(to_s3_error)?;
+            replica_identity
+                .check_destroys_no_version(&*self.backend, access_request, &key)
                 .await
                 .map_err(to_s3_error)?;
         }
@@ -120,12 +126,22 @@ impl Operations {
         destination_checker.check(&bucket, &destination).await?;
         let previous_replication_config = ReplicationConfig::from_settings(&settings);
         let xml = serialize_document(&configuration)?;
-        let new_replication_config = ReplicationConfig::new(
+        let mut new_replication_config = ReplicationConfig::new(
             destination,
             rules,
             xml,
             previous_replication_config.as_deref(),
         );
+        if !requester.is_root(&cluster_config) {
+            let mut key_arns = self.backend.keys().restricted_key_arns(&cluster_config);
+            let requester = requester.unaudited();
+            key_arns.retain(|key_arn| {
+                requester
+                    .authorize_key_or_remote_use(&cluster_config, "kms:Decrypt", key_arn)
+                    .is_ok()
+            });
+            new_replication_config.allowed_restricted_keys = Some(key_arns);
+        }
         Ok(buckets::change_settings(
             &*self.backend,
             access_request,

@@ -60,7 +60,7 @@ impl Operations {
             .await
             .map_err(to_s3_error)?;
         if let Some(replica_identity) = self
-            .checked_replica_identity(&request.extensions, &access)
+            .checked_replica_identity(&request.extensions, &access, &request.input.key)
             .await?
         {
             replica_identity.add_to_headers(&mut object_headers);

@@ -1,16 +1,23 @@
 //! `tenfour admin replication`: shows the object versions that S3 bucket replication has yet to
-//! copy, and queues versions to be copied again.
+//! copy, queues versions to be copied again, and fetches changes from the destination.
 
+use super::MasterKeyArguments;
+use crate::commands::discrepancies::print_discrepancies;
 use crate::commands::session::{Session, outln};
 use anyhow::{Context, Result, bail};
 use futures::future::try_join_all;
 use serde_json::json;
 use std::sync::Arc;
+use tenfour_daemon::exit::CheckFailed;
+use tenfour_gateway::Gateway;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::index::replication::{QueueChange, Task, TaskChange, TaskState};
 use tenfour_metadata_client::api::{ClusterCommand, Config, IndexRejection};
 use tenfour_ops::dates::iso_date;
 use tenfour_ops::replication::ReplicationConfig;
+use tenfour_rdma::Fabric;
+use tenfour_remote::import::failback::FailbackReport;
+use tenfour_remote::import::{Import, ImportSettings, Role};
 use tenfour_report::replication;
 use tenfour_report::units::ByteSize;
 use tenfour_types::{BucketId, BucketName, MetaGroupId};
@@ -45,6 +52,18 @@ pub enum ReplicationCommand {
         #[arg(value_parser = BucketName::new)]
         bucket: BucketName,
     },
+    /// Fetch what clients wrote to the destination during a failover. Exits with status 1 if
+    /// anything could not be fetched.
+    ///
+    /// Run this at the source cluster. It adds versions, tags and locks, deletes nothing, and is
+    /// safe to repeat. The destination must be a tenfour cluster.
+    Failback {
+        /// Source bucket.
+        #[arg(value_parser = BucketName::new)]
+        bucket: BucketName,
+        #[command(flatten)]
+        master_keys: MasterKeyArguments,
+    },
 }
 
 pub(super) async fn run(session: &Session, command: ReplicationCommand) -> Result<()> {
@@ -66,6 +85,15 @@ pub(super) async fn run(session: &Session, command: ReplicationCommand) -> Resul
             session.set_result(json!({ "bucket": bucket.as_str(), "queued": queued_count }));
             Ok(())
         }
+        ReplicationCommand::Failback {
+            bucket,
+            master_keys,
+        } => {
+            let fail_back = async |gateway: &Gateway| fail_back(session, gateway, &bucket).await;
+            session
+                .with_gateway(Fabric::Auto, master_keys.load(session)?, fail_back)
+                .await
+        }
         ReplicationCommand::Resync { bucket } => {
             let (bucket_id, replication_config) = find_replication_config(&config, &bucket)?;
             let command = ClusterCommand::ChangeBucket {
@@ -83,6 +111,43 @@ pub(super) async fn run(session: &Session, command: ReplicationCommand) -> Resul
             Ok(())
         }
     }
+}
+
+async fn fail_back(session: &Session, gateway: &Gateway, bucket_name: &BucketName) -> Result<()> {
+    let config = gateway.metadata().refresh_config().await?;
+    let (bucket_id, replication_config) = find_replication_config(&config, bucket_name)?;
+    session.require_write_access(&config, bucket_name)?;
+    let destination = &replication_config.destination;
+    let failback = gateway
+        .import_with_settings(bucket_id, ImportSettings::for_failback(destination))
+        .map(|import| Import {
+            role: Role::Failback,
+            ..import
+        })
+        .with_context(|| format!("bucket {bucket_name} does not exist"))?;
+    let summarize = |report: &FailbackReport| {
+        let FailbackReport {
+            checked,
+            copied,
+            updated,
+            failed,
+            ..
+        } = report;
+        format!(
+            "{checked} versions checked at {destination}: {copied} copied, {updated} with new tags or locks, {failed} failed"
+        )
+    };
+    let report = failback
+        .fail_back(|report| session.report_progress(|| summarize(report)))
+        .await
+        .with_context(|| format!("failed to fetch changes from {destination}"))?;
+    print_discrepancies(session, &report.problems);
+    session.print(summarize(&report));
+    session.set_result(json!(report));
+    if report.failed > 0 {
+        return Err(CheckFailed.into());
+    }
+    Ok(())
 }
 
 fn find_replication_config(

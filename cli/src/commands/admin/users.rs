@@ -12,14 +12,14 @@ use std::pin::pin;
 use std::sync::Arc;
 use tenfour_access::Credential;
 use tenfour_access::directory::{DirectoryChanges, escape_unprintable};
-use tenfour_daemon::config::{self, Credentials};
-use tenfour_daemon::local::keys::{self, validate_root_credentials, validate_secret_key};
+use tenfour_daemon::config::{self, Credentials, validate_secret_key};
+use tenfour_daemon::local::keys::{self, validate_root_credentials};
 use tenfour_metadata_client::Metadata;
-use tenfour_metadata_client::api::cluster::IdentityChange;
+use tenfour_metadata_client::api::cluster::{BucketChange, IdentityChange};
 use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection, Config, User};
 use tenfour_ops::dates::iso_date;
 use tenfour_ops::key_usage;
-use tenfour_ops::requester::iam_directory;
+use tenfour_ops::requester::{POLICY_DOCUMENT, StoredPolicy, iam_directory};
 use tenfour_types::level::CLUSTER_COMMAND_COUNTS;
 use tenfour_types::{MetaGroupId, ObjectKey};
 
@@ -142,6 +142,9 @@ async fn add_user(
         root: false,
     };
     let metadata = session.metadata().await?;
+    if has_explicit_access_key {
+        revoke_grants_to_former_owner(&metadata, &user).await?;
+    }
     commit_identity_change(&metadata, |config| {
         check_can_add_user(config, &user, has_explicit_access_key)?;
         // A user's IAM document is its stored JSON record, and not every user has one. If a user
@@ -170,6 +173,29 @@ async fn add_user(
     })
     .await?;
     print_keys(session, &user);
+    Ok(())
+}
+
+/// A bucket policy identifies a user by its access key. If a removed user had the key of
+/// `new_user`, rewrites the policies that name it, so that the new user inherits no grant.
+async fn revoke_grants_to_former_owner(metadata: &Metadata, new_user: &User) -> Result<()> {
+    let config = metadata.refresh_config().await?;
+    check_can_add_user(&config, new_user, true)?;
+    for &bucket in config.buckets_with_document(POLICY_DOCUMENT).keys() {
+        let settings = config.bucket_settings(bucket);
+        let text = StoredPolicy::from_settings(&settings).and_then(|policy| {
+            policy.document_without_user(&new_user.access_key, metadata.level())
+        });
+        if text.is_some() {
+            let name = POLICY_DOCUMENT.to_owned();
+            let change = BucketChange::Document { name, text };
+            super::commit_cluster_command(
+                metadata,
+                ClusterCommand::ChangeBucket { bucket, change },
+            )
+            .await?;
+        }
+    }
     Ok(())
 }
 

@@ -8,20 +8,22 @@ use serde_json::json;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use tenfour_admin::AdminConfig;
+use tenfour_admin::commands::CallerPermissions;
 use tenfour_gateway::Gateway;
 use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_metadata_client::api::{Bucket, Config};
+use tenfour_ops::dates::parse_http_date;
 use tenfour_ops::replication::replica::{FINGERPRINT_HEADER, bucket_fingerprint};
 use tenfour_ops::requester::root_user;
 use tenfour_ops::{Backend, now_ms};
 use tenfour_rdma::Fabric;
-use tenfour_remote::client::{Endpoint, ListQuery, Method, RemoteClient, RemoteError};
-use tenfour_remote::import::ImportSettings;
+use tenfour_remote::client::{Endpoint, ListQuery, RemoteClient, RemoteError};
 use tenfour_remote::import::settings::{S3Bucket, SettingOutcome, copy_settings};
+use tenfour_remote::import::{ImportSettings, StartTime};
 use tenfour_remote::remotes::Remote;
 use tenfour_report::units::ByteSize;
 use tenfour_s3::{HttpConfig, Server};
-use tenfour_types::BucketName;
+use tenfour_types::{BucketName, Versioning};
 
 const DEFAULT_CONCURRENCY: u16 = 32;
 
@@ -87,19 +89,24 @@ async fn start_import(
              new bucket only"
         );
     }
+    if existing_bucket.is_some() {
+        session.require_write_access(&config, bucket_name)?;
+    }
     let running_import = existing_bucket.and_then(|bucket| gateway.import_for_bucket(bucket.id));
     let is_source_outage = |error: &anyhow::Error| {
         error
             .downcast_ref::<RemoteError>()
             .is_some_and(RemoteError::is_transient)
     };
-    let is_versioned = match (
+    let (is_versioned, started) = match (
         probe_source(source_bucket, existing_bucket).await,
         &running_import,
     ) {
         // Tolerate an outage of the source, so that a running import's bandwidth and concurrency
         // can still be changed.
-        (Err(error), Some(import)) if is_source_outage(&error) => import.settings.is_versioned,
+        (Err(error), Some(import)) if is_source_outage(&error) => {
+            (import.settings.is_versioned, None)
+        }
         (result, _) => result.with_context(|| format!("cannot import from {source_label}"))?,
     };
     let cancelled_import_settings =
@@ -117,6 +124,10 @@ async fn start_import(
         has_opaque_etags: false,
         bytes_per_second: None,
         concurrency: DEFAULT_CONCURRENCY,
+        started: cancelled_import_settings
+            .as_ref()
+            .and_then(|settings| settings.started)
+            .or(started),
     };
     let mut bucket_setting_outcomes = Vec::new();
     if let Some(import) = &running_import {
@@ -136,9 +147,8 @@ async fn start_import(
             import_settings.pass = now_ms().max(import_settings.pass + 1);
         }
     } else {
-        let existing_bucket_settings = existing_bucket
-            .map(|bucket| config.bucket_settings(bucket.id))
-            .unwrap_or_default();
+        let existing_bucket_settings =
+            existing_bucket.map(|bucket| config.bucket_settings(bucket.id));
         if existing_bucket.is_none() {
             create_bucket(gateway, bucket_name, arguments.owner.as_deref()).await?;
         }
@@ -146,7 +156,8 @@ async fn start_import(
             gateway,
             source_bucket,
             bucket_name,
-            &existing_bucket_settings,
+            existing_bucket_settings.as_deref(),
+            &session.caller_permissions(),
         )
         .await
         .context("failed to copy the bucket's settings; the import has not started")?;
@@ -161,10 +172,13 @@ async fn start_import(
         .buckets
         .get(bucket_name)
         .and_then(|bucket| gateway.import_with_settings(bucket.id, import_settings));
-    import
-        .with_context(|| format!("cannot start the import: the bucket {bucket_name} was deleted"))?
-        .start()
-        .await?;
+    let import = import.with_context(|| {
+        format!("cannot start the import: the bucket {bucket_name} was deleted")
+    })?;
+    if is_versioned && config.bucket_settings(import.bucket.id).versioning == Versioning::Off {
+        bail!("the source gave conflicting answers about its versioning; run the command again");
+    }
+    import.start().await?;
 
     for SettingOutcome {
         name: setting_name,
@@ -190,7 +204,7 @@ async fn start_import(
         } else if existing_bucket.is_some() {
             outln!(
                 session,
-                "the bucket already existed: keys that were deleted from it earlier will reappear if the source has them"
+                "the bucket already existed: its objects hide those of the source with the same keys, and keys that were deleted from it earlier will reappear if the source has them"
             );
         }
         outln!(
@@ -251,23 +265,20 @@ fn resolve_source(
 }
 
 /// Checks that the source bucket can be listed, and that it is not `destination_bucket` itself.
-/// Returns whether the source is versioned.
+/// Returns whether the source is versioned, and the time on both sides.
 async fn probe_source(
     source_bucket: S3Bucket<'_>,
     destination_bucket: Option<&Bucket>,
-) -> Result<bool> {
-    if let Some(destination_bucket) = destination_bucket {
-        let request = source_bucket
-            .client
-            .request(Method::GET, source_bucket.name, "");
-        let response = request
-            .query("versioning", "")
-            .send_ignoring_status()
-            .await?;
-        if response.header(FINGERPRINT_HEADER) == Some(&bucket_fingerprint(destination_bucket)) {
-            bail!("a bucket cannot be imported from itself");
-        }
+) -> Result<(bool, Option<StartTime>)> {
+    let headers = source_bucket.identifying_headers().await?;
+    let header = |name| headers.get(name).and_then(|value| value.to_str().ok());
+    if destination_bucket
+        .is_some_and(|bucket| header(FINGERPRINT_HEADER) == Some(&bucket_fingerprint(bucket)))
+    {
+        bail!("a bucket cannot be imported from itself");
     }
+    let local_ms = now_ms();
+    let source_ms = header("date").and_then(parse_http_date).unwrap_or(local_ms) + 1000;
     let is_versioned = source_bucket.is_versioned().await?;
     source_bucket
         .client
@@ -281,7 +292,13 @@ async fn probe_source(
             },
         )
         .await?;
-    Ok(is_versioned)
+    Ok((
+        is_versioned,
+        Some(StartTime {
+            local_ms,
+            source_ms,
+        }),
+    ))
 }
 
 /// Copies the source bucket's settings to the bucket `bucket_name`. Starts a temporary S3 server on
@@ -290,7 +307,8 @@ async fn copy_source_bucket_settings(
     gateway: &Gateway,
     source_bucket: S3Bucket<'_>,
     bucket_name: &BucketName,
-    existing_settings: &BucketSettings,
+    existing_settings: Option<&BucketSettings>,
+    caller: &CallerPermissions,
 ) -> Result<Vec<SettingOutcome>> {
     let config = gateway.metadata().refresh_config().await?;
     let root = root_user(&config).context("the cluster has no root user")?;
@@ -315,8 +333,9 @@ async fn copy_source_bucket_settings(
         client: &client,
         name: bucket_name.as_str(),
     };
+    let is_allowed = |action| caller.allows(&config, action, bucket_name, None);
     tokio::select! {
-        outcomes = copy_settings(source_bucket, destination_bucket, existing_settings) => Ok(outcomes?),
+        outcomes = copy_settings(source_bucket, destination_bucket, existing_settings, &is_allowed) => Ok(outcomes?),
         () = server.run(std::future::pending()) => bail!("the temporary S3 server that applies the bucket's settings stopped unexpectedly"),
     }
 }

@@ -21,6 +21,8 @@ const GET_CLUSTER_ACTION: &str = "tenfour:GetCluster";
 const UPDATE_CLUSTER_ACTION: &str = "tenfour:UpdateCluster";
 /// Arguments whose values must not be logged.
 const SECRET_ARGUMENTS: [&str; 2] = ["secret_key", "token"];
+/// Maximum length of a logged argument, so that a long one cannot push out the others.
+const AUDITED_ARGUMENT_CHARS_MAX: usize = 100;
 
 /// Returns the IAM action that a command requires, or `None` if the admin API does not offer the
 /// command. When run without arguments, some commands show a setting instead of changing it. They
@@ -118,6 +120,24 @@ fn parse_api_call(
     Ok((operation, action))
 }
 
+/// Removes the credentials from a URL, and truncates a long text.
+fn shorten_for_audit(argument: &mut Value) {
+    match argument {
+        Value::String(text) => {
+            if let Some((scheme, rest)) = text.split_once("://")
+                && let Some((_, address)) = rest.rsplit_once('@')
+            {
+                *text = format!("{scheme}://…@{address}");
+            }
+            if let Some((end, _)) = text.char_indices().nth(AUDITED_ARGUMENT_CHARS_MAX) {
+                text.replace_range(end.., "…");
+            }
+        }
+        Value::Array(items) => items.iter_mut().for_each(shorten_for_audit),
+        _ => {}
+    }
+}
+
 struct GatewayCommandRegistry(Arc<GatewayCommandContext>);
 
 impl std::fmt::Debug for GatewayCommandRegistry {
@@ -149,6 +169,7 @@ impl CommandRegistry for GatewayCommandRegistry {
         );
         let mut audited_arguments = json_arguments.clone();
         audited_arguments.retain(|field, _| !SECRET_ARGUMENTS.contains(&field.as_str()));
+        audited_arguments.values_mut().for_each(shorten_for_audit);
         Ok(PreparedCommand {
             action,
             additional_actions: additional_iam_actions(command_path),
@@ -356,5 +377,15 @@ mod tests {
         };
         assert_eq!(action_for(json!({})), GET_CLUSTER_ACTION);
         assert_eq!(action_for(json!({ "pause": true })), UPDATE_CLUSTER_ACTION);
+    }
+
+    #[test]
+    fn audited_arguments_are_short_and_hold_no_password() {
+        let mut arguments = json!(["https://me:p@ss@s3.example", "ä".repeat(101), 7]);
+        shorten_for_audit(&mut arguments);
+        assert_eq!(
+            arguments,
+            json!(["https://…@s3.example", "ä".repeat(100) + "…", 7])
+        );
     }
 }

@@ -25,7 +25,7 @@ data:
     {{- include "tenfour.options" (list $node .Values.node.options) }}
 
     [gateway]
-    {{- $gateway := dict "listen" "0.0.0.0:9000" "master_key_file" "/etc/tenfour/master.key" }}
+    {{- $gateway := dict "listen" "[::]:9000" "master_key_file" "/etc/tenfour/master.key" }}
     {{- $_ := set $gateway "domain" (.Values.gateway.domain | default (printf "%s.%s.svc.%s" $name .Release.Namespace .Values.clusterDomain)) }}
     {{- if .Values.gateway.tls.secret }}
     {{- $_ := set $gateway "tls" (dict "certificate" "/run/tls/tls.crt" "key" "/run/tls/tls.key") }}

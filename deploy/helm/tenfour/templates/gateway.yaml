@@ -72,7 +72,7 @@ spec:
         {{- if .Values.metrics.enabled }}
         - name: exporter
           {{- include "tenfour.container" . | nindent 10 }}
-          args: [exporter, --config, /etc/tenfour/cluster.toml, --listen, "0.0.0.0:9014"]
+          args: [exporter, --config, /etc/tenfour/cluster.toml, --listen, "[::]:9014"]
           env:
             {{- include "tenfour.environment" . | nindent 12 }}
             {{- include "tenfour.counters" . | nindent 12 }}

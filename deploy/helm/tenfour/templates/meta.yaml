@@ -41,7 +41,7 @@ spec:
           env:
             {{- include "tenfour.environment" . | nindent 12 }}
             # Not in the ConfigMap, which pods of the previous version also read during an upgrade.
-            - {name: TENFOUR__META__READY_LISTEN, value: "0.0.0.0:9102"}
+            - {name: TENFOUR__META__READY_LISTEN, value: "[::]:9102"}
           ports:
             - {name: meta, containerPort: 9101}
             - {name: ready, containerPort: 9102}

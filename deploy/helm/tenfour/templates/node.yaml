@@ -45,7 +45,7 @@ spec:
           env:
             {{- include "tenfour.environment" . | nindent 12 }}
             # Not in the ConfigMap, which pods of the previous version also read during an upgrade.
-            - {name: TENFOUR__NODE__READY_LISTEN, value: "0.0.0.0:9202"}
+            - {name: TENFOUR__NODE__READY_LISTEN, value: "[::]:9202"}
             {{- if .Values.node.zones }}
             - name: ZONE
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}

@@ -329,6 +329,15 @@ pub enum IndexCommand {
         /// The id of the `PinVersion` command.
         pin_command_id: CommandId,
     },
+    /// Like `ChangeAttributes`, but the version's replication task records which attribute has
+    /// changed, so that the replica keeps its other attributes.
+    ChangeReplicatedAttributes {
+        bucket: BucketId,
+        key: ObjectKey,
+        version: Option<VersionRef>,
+        change: AttributeChange,
+        notification: Option<EventNotification>,
+    },
 }
 
 /// An encrypted copy of a version's data. Its shards are durable, but no metadata refers to them

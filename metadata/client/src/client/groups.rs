@@ -80,6 +80,7 @@ fn command_key(command: &IndexCommand) -> Option<(BucketId, &ObjectKey)> {
         | IndexCommand::CompleteVersionedUpload { bucket, key, .. }
         | IndexCommand::DeleteVersion { bucket, key, .. }
         | IndexCommand::ChangeAttributes { bucket, key, .. }
+        | IndexCommand::ChangeReplicatedAttributes { bucket, key, .. }
         | IndexCommand::AddReplicatedMarker { bucket, key, .. }
         | IndexCommand::ChangeReplicationQueue {
             bucket,

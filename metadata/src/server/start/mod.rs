@@ -41,7 +41,6 @@ use tenfour_metadata_client::net::{Hello, LocalIdentity as LinkIdentity, Role};
 use tenfour_types::bugs::{self, RAFT_PANIC_FILE};
 use tenfour_types::limits::ACCESS_KEY_BYTES_MAX;
 use tenfour_types::{Level, MetaGroupId, Scaled};
-use tokio::net::TcpListener;
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 
@@ -111,9 +110,8 @@ async fn try_start_replica(
     empty_store_policy: EmptyStorePolicy,
     tolerated_damaged_group_ids: BTreeSet<MetaGroupId>,
 ) -> Result<MetadataServer, StartError> {
-    let listener = TcpListener::bind(config.listen_address)
-        .await
-        .map_err(|error| StartError::Listen {
+    let listener =
+        tenfour_rdma::listen_on_tcp(config.listen_address).map_err(|error| StartError::Listen {
             address: config.listen_address,
             error,
         })?;

@@ -2,7 +2,7 @@
 //! version. A version copied from another S3 store is inserted in version id order.
 
 use super::versions::{self, BucketAndKey, FoundVersion, PriorVersions};
-use super::{ObjectGroupTxn, reject, tombstones};
+use super::{ObjectGroupTxn, reject, replication_hooks, tombstones};
 use crate::state::rows::VersionRow;
 use crate::table::TableError;
 use tenfour_metadata_client::api::index::{IndexRejection, NewVersion, Usage};
@@ -126,12 +126,13 @@ fn insert_in_id_order(
         }
         newest_version => {
             if let Some(newest_version) = newest_version {
-                versions::make_noncurrent(
-                    txn,
-                    bucket_and_key,
-                    newest_version,
-                    row.manifest.modified_ms,
-                )?;
+                // A replica's date is chosen by its sender, so it must not age the version below
+                // it. From level 5 on, a replica's `replaced_ms` is the time of its arrival.
+                let mut replaced_ms = row.manifest.modified_ms;
+                if replication_hooks::is_replica(&row.manifest) {
+                    replaced_ms = replaced_ms.max(row.attributes.replaced_ms);
+                }
+                versions::make_noncurrent(txn, bucket_and_key, newest_version, replaced_ms)?;
             }
             row.attributes.replaced_ms = 0;
             versions::insert_version_row(txn, bucket_and_key, &row, !row.attributes.is_marker)

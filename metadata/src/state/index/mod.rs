@@ -454,12 +454,20 @@ fn apply_client_command(
             version,
             change,
             notification,
+        }
+        | IndexCommand::ChangeReplicatedAttributes {
+            bucket,
+            key,
+            version,
+            change,
+            notification,
         } => versions::change_attributes(
             txn,
             (*bucket, key),
             *version,
             change,
             notification.as_ref(),
+            matches!(command, IndexCommand::ChangeReplicatedAttributes { .. }),
         ),
         IndexCommand::AbortUpload {
             bucket,

@@ -21,7 +21,7 @@ use super::{ObjectGroupTxn, check_bucket_and_key, list_versions, malformed, reje
 use crate::state::keys;
 use crate::table::TableError;
 use tenfour_metadata_client::api::index::replication::{
-    ExistingVersionScan, QueueChange, ReplicationStatus, Task, TaskChange, TaskState,
+    ALL_UNCHANGED, ExistingVersionScan, QueueChange, ReplicationStatus, Task, TaskChange, TaskState,
 };
 use tenfour_metadata_client::api::index::{
     IndexRejection, IndexReply, IndexSuccess, ListVersionsRequest, VersionListEntry,
@@ -48,7 +48,7 @@ pub(super) fn apply_queue_change(
             version,
             change,
         } => return change_task(txn, (bucket_id, key), *version, change),
-        QueueChange::Scan { .. } | QueueChange::Discard
+        QueueChange::Scan { .. } | QueueChange::ScanForMissing { .. } | QueueChange::Discard
             if sender_config_version != txn.head.config_version =>
         {
             let current_config_version = txn.head.config_version;
@@ -56,8 +56,9 @@ pub(super) fn apply_queue_change(
                 current: current_config_version,
             }));
         }
-        QueueChange::Scan { scan, now_ms } => {
-            enqueue_next_scan_batch(txn, bucket_id, scan, *now_ms)?;
+        QueueChange::Scan { scan, now_ms } | QueueChange::ScanForMissing { scan, now_ms } => {
+            let resends_attributes = matches!(change, QueueChange::Scan { .. });
+            enqueue_next_scan_batch(txn, bucket_id, scan, *now_ms, resends_attributes)?;
             let is_finished = queue::load_backlog(txn.table, bucket_id)?.has_finished_scan(scan.id);
             return Ok(Ok(IndexSuccess::Scanned { is_finished }));
         }
@@ -129,7 +130,8 @@ fn change_task(
                 // The task changed after the worker read it, so the worker sent outdated attributes
                 // to the destination. They may have overwritten newer attributes that another
                 // worker sent. Queue the version again to correct that.
-                enqueue_version(txn, bucket_and_key, &mut row, *now_ms)?;
+                let unchanged_flags = revision & ALL_UNCHANGED;
+                enqueue_version(txn, bucket_and_key, &mut row, *now_ms, unchanged_flags)?;
                 ReplicationStatus::Pending
             }
         }
@@ -147,7 +149,13 @@ fn change_task(
             let Some(task) = queue::load_task(txn.table, TaskState::Failed, task_id)? else {
                 return Ok(Ok(IndexSuccess::Done));
             };
-            enqueue_version(txn, bucket_and_key, &mut row, task.pending_since_ms)?;
+            enqueue_version(
+                txn,
+                bucket_and_key,
+                &mut row,
+                task.pending_since_ms,
+                task.revision & ALL_UNCHANGED,
+            )?;
             ReplicationStatus::Pending
         }
         TaskChange::Cancel { revision } => {
@@ -172,6 +180,7 @@ fn enqueue_next_scan_batch(
     bucket: BucketId,
     scan: &ExistingVersionScan,
     now_ms: u64,
+    resends_attributes: bool,
 ) -> Result<(), TableError> {
     if !scan.filters.iter().any(|filter| filter.includes_existing) {
         return queue::update_backlog(txn.table, bucket, |backlog| {
@@ -214,7 +223,13 @@ fn enqueue_next_scan_batch(
             }) = versions::find_version(txn.table, (bucket, &key), version_ref)?
             && (scan.includes_replicas || !is_replica(&row.manifest))
         {
-            enqueue_version(txn, (bucket, &key), &mut row, now_ms)?;
+            let was_sent = is_replication_source(&row.manifest);
+            let unchanged_flags = if was_sent && !resends_attributes {
+                ALL_UNCHANGED
+            } else {
+                0
+            };
+            enqueue_version(txn, (bucket, &key), &mut row, now_ms, unchanged_flags)?;
             row.put(txn.table, row.row_key((bucket, &key), is_current))?;
         }
         cursor = Some((entry.key, entry.attributes.id));

@@ -6,7 +6,11 @@ use super::dates::load_cluster_time_ms;
 use super::replication_queue::{self as queue, TaskId};
 use crate::state::rows::VersionRow;
 use crate::table::TableError;
-use tenfour_metadata_client::api::index::replication::{ReplicationStatus, Task, TaskState};
+use tenfour_metadata_client::api::index::AttributeChange;
+use tenfour_metadata_client::api::index::replication::{
+    ALL_UNCHANGED, LEGAL_HOLD_UNCHANGED, RETENTION_UNCHANGED, ReplicationStatus, TAGS_UNCHANGED,
+    Task, TaskState,
+};
 use tenfour_types::{BucketId, Manifest, ObjectKey, VersionId};
 
 /// Queues a new version if the gateway has set its replication status to pending.
@@ -24,10 +28,13 @@ pub(super) fn on_version_added(
 
 /// Queues a version for replication again after its tags, retention or legal hold have changed.
 /// Updates the replication status in `row`; the caller must write `row` to the table.
+///
+/// Without `only_change`, all attributes are sent.
 pub(super) fn on_attributes_changed(
     txn: &mut ObjectGroupTxn<'_>,
     bucket_and_key: (BucketId, &ObjectKey),
     row: &mut VersionRow,
+    only_change: Option<&AttributeChange>,
 ) -> Result<(), TableError> {
     // A version that was received by replication is queued only if this bucket also replicates to a
     // destination, for example after a failover. Such a bucket has a nonzero `scan_id`, because
@@ -39,7 +46,19 @@ pub(super) fn on_attributes_changed(
         return Ok(());
     }
     let now_ms = change_time_ms(txn, row)?;
-    enqueue_version(txn, bucket_and_key, row, now_ms)
+    let changed_flags = match only_change {
+        Some(AttributeChange::Tags(_)) => TAGS_UNCHANGED,
+        Some(AttributeChange::LegalHold(_)) => LEGAL_HOLD_UNCHANGED,
+        Some(AttributeChange::Retention { .. }) => RETENTION_UNCHANGED,
+        _ => ALL_UNCHANGED,
+    };
+    enqueue_version(
+        txn,
+        bucket_and_key,
+        row,
+        now_ms,
+        ALL_UNCHANGED & !changed_flags,
+    )
 }
 
 /// Approximates the time of the current change, as the later of the version's modification time and
@@ -86,7 +105,8 @@ pub(super) fn is_replica(manifest: &Manifest) -> bool {
 
 /// Queues a version as pending, with the current log index as the task's revision. If the version
 /// already has a task, the new task inherits its `pending_since_ms`. It also inherits its
-/// `attempt`, which is a worker's claim on the task.
+/// `attempt`, which is a worker's claim on the task. Of `unchanged_flags`, it gets those that the old
+/// task has too.
 ///
 /// Updates the replication status in `row`. The caller must write `row` to the table.
 pub(super) fn enqueue_version(
@@ -94,12 +114,15 @@ pub(super) fn enqueue_version(
     (bucket_id, key): (BucketId, &ObjectKey),
     row: &mut VersionRow,
     now_ms: u64,
+    mut unchanged_flags: u64,
 ) -> Result<(), TableError> {
     let mut task = new_task(txn, key, row, now_ms);
     let task_id = TaskId::new(bucket_id, key.as_str(), row.attributes.id);
     if let Some(old_task) = queue::take_task(txn.table, task_id)? {
+        unchanged_flags &= old_task.revision;
         (task.pending_since_ms, task.claim) = (old_task.pending_since_ms, old_task.claim);
     }
+    task.revision |= unchanged_flags;
     ReplicationStatus::Pending.write_to(&mut row.manifest.headers);
     queue::insert_task(txn.table, bucket_id, TaskState::Pending, &task)
 }

@@ -98,14 +98,22 @@ pub(super) fn update_after_command(
             IndexCommand::ChangeAttributes {
                 bucket,
                 key,
-                change:
-                    AttributeChange::Tags(_)
-                    | AttributeChange::Retention { .. }
-                    | AttributeChange::LegalHold(_),
+                change,
+                ..
+            }
+            | IndexCommand::ChangeReplicatedAttributes {
+                bucket,
+                key,
+                change,
                 ..
             },
             Ok(IndexSuccess::Version(version_id)),
-        ) if version_id.foreign_id.is_some() => {
+        ) if version_id.foreign_id.is_some()
+            && !matches!(
+                change,
+                AttributeChange::Grants(_) | AttributeChange::Imported { .. }
+            ) =>
+        {
             ((*bucket, key), ImportTombstone::AttributesChanged)
         }
         _ => return Ok(()),

@@ -421,6 +421,7 @@ pub(super) fn change_attributes(
     version_ref: Option<VersionRef>,
     change: &AttributeChange,
     notification: Option<&EventNotification>,
+    replicates_only_this_change: bool,
 ) -> Result<IndexReply, TableError> {
     reject!(check_bucket_and_key(txn, bucket_and_key)?);
     let not_found_error = if version_ref.is_some() {
@@ -488,7 +489,8 @@ pub(super) fn change_attributes(
     }
     // ACL changes are not replicated, because ACLs name users of this cluster.
     if !matches!(change, AttributeChange::Grants(_)) {
-        replication_hooks::on_attributes_changed(txn, bucket_and_key, &mut row)?;
+        let only_change = replicates_only_this_change.then_some(change);
+        replication_hooks::on_attributes_changed(txn, bucket_and_key, &mut row, only_change)?;
     }
     let version_id = row.attributes.id;
     row.put(txn.table, row.row_key(bucket_and_key, is_current))?;

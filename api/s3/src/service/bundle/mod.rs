@@ -17,6 +17,7 @@ use super::Operations;
 use crate::body::memory::MemoryBudget;
 use crate::errors::{self, Rejection, to_s3_error};
 use crate::query::Query;
+use crate::request::active::ConnectionUser;
 use crate::request::headers::joined_header_values;
 use crate::request::host;
 use crate::request::normalize::document::XML_BYTES_MAX;
@@ -46,7 +47,7 @@ use tenfour_ops::counters::{
 use tenfour_ops::key_usage::KeyUsageRecorder;
 use tenfour_ops::rejection::slow_down;
 use tenfour_ops::requester::{LookupAuthorizer, Requester};
-use tenfour_ops::transfer::{Authorize as _, OpenObject, ReadRange, SourceError};
+use tenfour_ops::transfer::{OpenObject, ReadRange, SourceError};
 use tenfour_ops::{Backend, actions, now_ms};
 use tenfour_outbound::percent::percent_encode;
 use tenfour_types::{BucketName, ObjectKey, Scaled as _};
@@ -164,6 +165,9 @@ impl BundleRoute {
         LookupAuthorizer(&bucket_access_request)
             .resolve_bucket(&*backend)
             .await?;
+        if let Some(connection_user) = request.extensions.get::<Arc<ConnectionUser>>() {
+            connection_user.admit(&requester, &backend.config())?;
+        }
 
         // s3s does not report why reading the body failed, so assume a signature mismatch. If the
         // cause was different, the outer HTTP handler replaces this error with the real one.
@@ -177,7 +181,10 @@ impl BundleRoute {
             .map(|key| KEY_OVERHEAD_BYTES + COPIES_PER_KEY * key.len());
         let memory_bytes = BUNDLE_OVERHEAD_BYTES + memory_per_key.sum::<usize>();
         let memory_permit = self
-            .reserve_memory(bucket_access_request.fair_queue_name(), memory_bytes as u64)
+            .reserve_memory(
+                &requester.account_name(&backend.config()),
+                memory_bytes as u64,
+            )
             .await;
         let memory_permit = memory_permit.ok_or_else(slow_down)?;
         let read_request_for_key = |key: &String| {
@@ -207,6 +214,7 @@ impl BundleRoute {
             customer_key,
             key_error_mode: options.key_error_mode,
         };
+        let opened_at = Instant::now();
         let first_batch = bundle.open_batch(0).await;
         if options.key_error_mode == KeyErrorMode::Fail {
             let first_batch_errors: Vec<_> = first_batch
@@ -225,7 +233,7 @@ impl BundleRoute {
             let _memory_permit = memory_permit;
             match timeout(
                 RESPONSE_TIMEOUT.scaled(),
-                bundle.write_archive(first_batch, writer),
+                bundle.write_archive(first_batch, opened_at, writer),
             )
             .await
             {
@@ -303,6 +311,7 @@ impl BundleDownload {
     async fn write_archive(
         &self,
         first_batch: Vec<OpenResult>,
+        mut opened_at: Instant,
         mut writer: BundleWriter,
     ) -> io::Result<()> {
         let (mut unsent_batch_results, mut key_index) = (first_batch.into_iter(), 0);
@@ -311,6 +320,7 @@ impl BundleDownload {
         while key_index < self.keys.len() {
             let started_at = Instant::now();
             if unsent_batch_results.len() == 0 {
+                opened_at = started_at;
                 unsent_batch_results = self.open_batch(key_index).await.into_iter();
             }
             let prefetched_results =
@@ -318,8 +328,9 @@ impl BundleDownload {
             let fetch_duration = started_at.elapsed();
             for open_result in prefetched_results {
                 let key = &self.keys[key_index];
-                let authorized_result =
-                    open_result.and_then(|object| self.authorize_again(key_index, object));
+                let authorized_result = self
+                    .authorize_again(key_index, open_result, opened_at)
+                    .await;
                 self.record_key_outcome(
                     key_index,
                     authorized_result.as_ref().err(),
@@ -360,9 +371,17 @@ impl BundleDownload {
     /// Repeats the access check just before the object is sent. With a slow client, an object may
     /// be sent minutes after it was opened. The client's permission may have been revoked in that
     /// time.
-    fn authorize_again(&self, key_index: usize, object: OpenObject) -> OpenResult {
+    async fn authorize_again(
+        &self,
+        key_index: usize,
+        open_result: OpenResult,
+        opened_at: Instant,
+    ) -> OpenResult {
+        let object = open_result?;
         if let Ok(read_request) = &self.read_requests[key_index] {
-            read_request.authorize(&self.backend.config(), Some(&object.attributes))?;
+            read_request
+                .authorize_again(&*self.backend, &object.attributes, opened_at)
+                .await?;
         }
         Ok(object)
     }

@@ -194,6 +194,9 @@ fn print_report(session: &Session, mut entries: Vec<EntryReport>, is_dry_run: bo
             }
         }
     }
+    session.print(
+        "\nAs in S3, a user without s3:ListBucket gets 403 for a key that does not exist. MinIO answers 404.",
+    );
     if is_dry_run {
         session.print("\nDry run: nothing was changed.");
     }

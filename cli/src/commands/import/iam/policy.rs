@@ -210,7 +210,7 @@ impl StatementTranslator<'_> {
         }
         let (Some(object_resources), Some(conditions)) = (
             self.translate_resources(&resources),
-            self.translate_conditions(minio_statement.condition.as_ref()),
+            self.translate_conditions(minio_statement.condition.as_ref(), &minio_actions),
         ) else {
             return Ok(Vec::new());
         };
@@ -410,20 +410,22 @@ impl StatementTranslator<'_> {
     fn translate_conditions(
         &mut self,
         minio_conditions: Option<&Conditions>,
+        minio_actions: &StatementElement,
     ) -> Option<Conditions> {
         let mut conditions = Conditions::new();
         for (operator, values_by_key) in minio_conditions.into_iter().flatten() {
             for (key, values) in values_by_key {
-                let translated_condition =
-                    self.translate_condition(operator, key, values)
-                        .filter(|(key, _)| {
-                            // Both `USER_NAME_CONDITION_KEYS` translate to the same condition key.
-                            // If both appear under one operator, treat the second as
-                            // untranslatable, so that it does not overwrite the first.
-                            conditions
-                                .get(operator)
-                                .is_none_or(|existing| !existing.contains_key(key))
-                        });
+                let translated_condition = self
+                    .translate_condition(operator, key, values)
+                    .filter(|(key, values)| has_same_outcome(operator, key, values, minio_actions))
+                    .filter(|(key, _)| {
+                        // Both `USER_NAME_CONDITION_KEYS` translate to the same condition key.
+                        // If both appear under one operator, treat the second as
+                        // untranslatable, so that it does not overwrite the first.
+                        conditions
+                            .get(operator)
+                            .is_none_or(|existing| !existing.contains_key(key))
+                    });
                 if let Some((key, values)) = translated_condition {
                     let translated_values_by_key = conditions.entry(operator.clone()).or_default();
                     translated_values_by_key.insert(key, values);
@@ -486,6 +488,35 @@ impl StatementTranslator<'_> {
             translated_text += &format!("${{{}}}{rest}", self.user_name_key);
         }
         Some(translated_text)
+    }
+}
+
+/// Whether a condition holds for the same requests as in MinIO, which supplies some keys to other
+/// requests than S3 does.
+fn has_same_outcome(operator: &str, key: &str, values: &Value, actions: &StatementElement) -> bool {
+    let key = key.to_ascii_lowercase();
+    match key.split('/').next().unwrap_or_default() {
+        // MinIO supplies this key only for presigned URLs.
+        "s3:signatureage" => false,
+        // For other actions, MinIO supplies the tags of the stored object.
+        "s3:requestobjecttag" | "s3:requestobjecttagkeys" => {
+            let sends_tags =
+                |action: &String| action == "s3:PutObject" || action == "s3:PutObjectTagging";
+            !actions.is_negated && actions.patterns.iter().all(sends_tags)
+        }
+        // MinIO supplies an empty string if the request has no value. That acts like an absent key
+        // only for a plain string operator whose values do not match the empty string.
+        "aws:referer" | "aws:useragent" | "s3:versionid" => {
+            let mut values = values
+                .as_array()
+                .into_iter()
+                .flatten()
+                .filter_map(Value::as_str);
+            operator.starts_with("String")
+                && !operator.ends_with("IfExists")
+                && values.all(|value| value.contains(|character| character != '*'))
+        }
+        _ => true,
     }
 }
 

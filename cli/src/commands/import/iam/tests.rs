@@ -240,3 +240,56 @@ fn large_export_is_committed_in_bounded_batches() {
     assert!(names_with_outcome(&entries, EntryOutcome::Skipped).is_empty());
     assert_eq!(config.users.len(), 2002);
 }
+
+#[test]
+fn allow_is_left_out_if_minio_evaluates_its_condition_differently() {
+    for (action, operator, key, value, is_kept) in [
+        (
+            "s3:GetObject",
+            "StringLike",
+            "aws:Referer",
+            "https://a/*",
+            true,
+        ),
+        ("s3:GetObject", "StringNotLike", "aws:UserAgent", "*", false),
+        (
+            "s3:GetObject",
+            "StringEqualsIfExists",
+            "aws:Referer",
+            "a",
+            false,
+        ),
+        ("s3:GetObject", "Null", "s3:versionid", "true", false),
+        (
+            "s3:PutObject",
+            "NumericLessThan",
+            "s3:signatureAge",
+            "9",
+            false,
+        ),
+        (
+            "s3:PutObject",
+            "StringEquals",
+            "s3:RequestObjectTag/a",
+            "b",
+            true,
+        ),
+        (
+            "s3:*",
+            "StringNotEquals",
+            "s3:RequestObjectTag/a",
+            "b",
+            false,
+        ),
+    ] {
+        let mut minio_policy = policy_allowing(action);
+        minio_policy["Statement"][0]["Condition"] = json!({ operator: { key: [value] } });
+        let translation = policy::translate(&minio_policy, "aws:username").unwrap();
+        assert_eq!(
+            translation.text.contains("Allow"),
+            is_kept,
+            "{operator} {key}"
+        );
+        assert_eq!(translation.notes.is_empty(), is_kept, "{operator} {key}");
+    }
+}

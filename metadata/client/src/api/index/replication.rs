@@ -11,6 +11,13 @@ pub const DOCUMENT_NAME: &str = "replication";
 pub const STATUS_HEADER: &str = "x-amz-replication-status";
 /// Maximum number of [`ReplicationBacklog`]s per response.
 pub const BACKLOGS_MAX: usize = 512;
+/// Flags in the top bits of [`Task::revision`]. Each says that an attribute has not changed since it
+/// was last sent, so an existing replica keeps its own value. They are set from level 5 on.
+pub const TAGS_UNCHANGED: u64 = 1 << 61;
+pub const LEGAL_HOLD_UNCHANGED: u64 = 1 << 62;
+pub const RETENTION_UNCHANGED: u64 = 1 << 63;
+/// A task with all flags is queued only in case the destination lacks the version.
+pub const ALL_UNCHANGED: u64 = TAGS_UNCHANGED | LEGAL_HOLD_UNCHANGED | RETENTION_UNCHANGED;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ReplicationStatus {
@@ -116,6 +123,12 @@ pub enum QueueChange {
     /// Removes the next batch of tasks of a bucket that is no longer replicated. As for `Scan`, the
     /// command's config version must equal the group's.
     Discard,
+    /// Like `Scan`, but a version that is already replicated and has not changed since is queued with
+    /// [`ALL_UNCHANGED`]. Requires feature level 5.
+    ScanForMissing {
+        scan: ExistingVersionScan,
+        now_ms: u64,
+    },
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
