@@ -28,6 +28,7 @@ use crate::load::direct::DirectReader;
 use crate::load::endpoint::{BUCKET, Endpoint};
 use crate::load::history::{OperationRecord, save};
 use crate::load::permissions;
+use crate::load::remotes::RemoteWorkload;
 use crate::load::sent::VersionRegistry;
 use crate::load::sharing;
 use crate::load::versioned::VersionedBucketClient;
@@ -390,11 +391,22 @@ async fn run_load_and_faults(
     {
         direct_readers.push(DirectReader::connect_and_store_objects(endpoint, seed).await?);
     }
+    let cluster_section = read_local_cluster_section(&cluster.dir)?;
+    let gateway_config_path = cluster.dir.join("gateway-1/config.toml");
+    let remote_workload = RemoteWorkload::start(
+        &cluster_section,
+        &gateway_config_path,
+        &cluster.http_endpoints,
+        0,
+        seed,
+    )
+    .await?;
     let (process_count, initial_usage) = (
         cluster.running_pids().len(),
         resources::usage_by_process(cluster),
     );
     let deadline = Instant::now() + load_duration;
+    let remote_task = tokio::task::spawn_local(remote_workload.run(deadline));
     let mut client_tasks = JoinSet::new();
     let client_endpoints = endpoints
         .iter()
@@ -440,8 +452,7 @@ async fn run_load_and_faults(
         )?;
         intruder_tasks.spawn_local(unauthorized_client.run(deadline));
     }
-    let metadata_client =
-        tenfour_daemon::connect::connect(&read_local_cluster_section(&cluster.dir)?).await?;
+    let metadata_client = tenfour_daemon::connect::connect(&cluster_section).await?;
     let election_monitor_task = tokio::spawn(ElectionMonitor::poll_replicas(
         metadata_client.clone(),
         META_REPLICA_COUNT as usize,
@@ -554,6 +565,7 @@ async fn run_load_and_faults(
         .as_ref()
         .ok()
         .map(|elapsed| time_since_faults + *elapsed);
+    violations.extend(remote_task.await?.finish().await);
     let mut processes_stopped_in_tolerance_check = Vec::new();
     if repair_result.is_ok() {
         match health::verify_claimed_tolerance(cluster, &metadata_client, seed).await {

@@ -12,7 +12,7 @@ pub async fn start_internal_gateway(section: &ClusterSection, fabric: Fabric) ->
     Ok(Gateway::start(default_gateway_config(section, fabric)?).await?)
 }
 
-fn default_gateway_config(section: &ClusterSection, fabric: Fabric) -> Result<GatewayConfig> {
+pub fn default_gateway_config(section: &ClusterSection, fabric: Fabric) -> Result<GatewayConfig> {
     Ok(GatewayConfig {
         fabric,
         pool_bytes: 64 << 20,

@@ -42,8 +42,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
          report ops remote gateway client daemon"),
     ("cli", "types access encryption erasure rdma metadata-client outbound kms gpu placement metadata \
          report node ops remote gateway api-rdma s3 admin client daemon doctor bench"),
-    ("chaos", "types erasure placement rdma metadata-client metadata report node ops gateway client \
-         daemon bench"),
+    ("chaos", "types erasure placement rdma metadata-client metadata report node ops remote \
+         gateway client daemon bench"),
     ("sim-kernel", ""),
     ("sim", "types metadata-client metadata report client daemon chaos sim-kernel"),
     ("xtask", ""),

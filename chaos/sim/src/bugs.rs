@@ -25,7 +25,7 @@ type BugScenario = (Bug, &'static str, &'static [&'static str]);
 /// clients.
 const CORRUPTION_LOG_MESSAGE: &str = "shards arrived damaged but are intact";
 
-const SCENARIOS: [BugScenario; 23] = [
+const SCENARIOS: [BugScenario; 24] = [
     (
         Bug::AckBeforeFsync,
         "--plain --load-s 1 --faults blackout",
@@ -179,6 +179,12 @@ const SCENARIOS: [BugScenario; 23] = [
         Bug::UnboundedSubstitution,
         "--plain --nodes 3 --load-s 1 --clients 1 --faults kill@4:300+600",
         &["I15"],
+    ),
+    // The copy and `verify` both skip a page of the source's version listing.
+    (
+        Bug::ListingPageSkipped,
+        "--plain --remotes --nodes 3 --load-s 1 --clients 1 --bytes-max 10KiB --faults none",
+        &["I17 at 0 µs: verify reports"],
     ),
 ];
 

@@ -235,7 +235,7 @@ impl Cluster {
         format!("/{role_name}-{machine}")
     }
 
-    fn config_path(&self, machine: MachineId) -> PathBuf {
+    pub fn config_path(&self, machine: MachineId) -> PathBuf {
         Path::new(&self.machine_dir(machine)).join("config.toml")
     }
 

@@ -82,6 +82,9 @@ struct Arguments {
     /// Back up the metadata every two seconds.
     #[arg(long)]
     backups: bool,
+    /// Also import a bucket from, and replicate another to, a remote store that misbehaves.
+    #[arg(long, conflicts_with = "permanent")]
+    remotes: bool,
     /// Inject one fault of a metadata replica and one of a node that never end. The other machines
     /// must serve every request, and restore every stripe.
     #[arg(long, conflicts_with = "faults")]
@@ -142,6 +145,7 @@ impl Arguments {
             ("--direct-reads", self.direct_reads),
             ("--plain", self.plain),
             ("--backups", self.backups),
+            ("--remotes", self.remotes),
             ("--permanent", self.permanent),
         ];
         let set_flags = flags.into_iter().filter(|(_, is_set)| *is_set);

@@ -4,7 +4,7 @@
 //! The history is the record of all client operations and their outcomes. A violation is a failed
 //! check of an invariant. `docs/TESTING.md` lists the invariants under ids such as I7.
 
-use crate::cluster::{Cluster, ClusterSize, ServerOptions};
+use crate::cluster::{Cluster, ClusterSize, Role, SERVER_PORT, ServerOptions};
 use crate::inject::inject_faults;
 use crate::kernel;
 use crate::liveness;
@@ -31,12 +31,14 @@ use tenfour_chaos::load::endpoint::{BUCKET, Endpoint};
 use tenfour_chaos::load::expiry;
 use tenfour_chaos::load::history::OperationRecord;
 use tenfour_chaos::load::permissions;
+use tenfour_chaos::load::remotes::RemoteWorkload;
 use tenfour_chaos::load::sent::VersionRegistry;
 use tenfour_chaos::load::sharing;
 use tenfour_chaos::load::versioned::VersionedBucketClient;
 use tenfour_chaos::load::workload::{HistoryRecorder, WorkloadClient};
 use tenfour_client::S3;
 use tenfour_daemon::internal_gateway::start_internal_gateway;
+use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_types::TimeScale;
 use tenfour_types::bugs::RAFT_PANIC_FILE;
 use tokio::task::{JoinSet, LocalSet};
@@ -56,6 +58,7 @@ pub struct RunOptions {
     pub use_versioned_bucket: bool,
     pub use_direct_reads: bool,
     pub use_backups: bool,
+    pub use_remotes: bool,
     /// Whether faults never end, in place of those of `fault_spec`.
     pub has_permanent_faults: bool,
     pub fault_spec: FaultSpec,
@@ -125,6 +128,14 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
         let rdma_address = rdma_address.context("--direct-reads needs at least two gateways")?;
         direct_reader = Some(DirectReader::connect_and_store_objects(&rdma_address, seed).await?);
     }
+    let mut remote_workload = None;
+    if options.use_remotes {
+        let gateway = cluster.machines_with_role(Role::Gateway).next();
+        let config_path = cluster.config_path(gateway.context("the cluster has no gateway")?);
+        let (section, urls) = (Cluster::read_cluster_section()?, cluster.s3_endpoints());
+        remote_workload =
+            Some(RemoteWorkload::start(&section, &config_path, &urls, SERVER_PORT, seed).await?);
+    }
     kernel::trace_message("the cluster is up; starting the load");
     let (history_recorder, load_start) = (HistoryRecorder::default(), Instant::now());
     let mut client_tasks = JoinSet::new();
@@ -142,6 +153,8 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     let load_end = load_start + options.load_duration;
     let direct_read_task =
         direct_reader.map(|reader| tokio::task::spawn_local(reader.run(load_end)));
+    let remote_task =
+        remote_workload.map(|workload| tokio::task::spawn_local(workload.run(load_end)));
     // Test lifecycle expiry only if the load lasts long enough for objects to expire.
     let is_expiry_enabled =
         options.use_versioned_bucket && options.load_duration >= 2 * expiry::LIFECYCLE_DAY;
@@ -236,6 +249,9 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     if let Some(direct_read_task) = direct_read_task {
         violations.extend(direct_read_task.await?.violations);
     }
+    if let Some(remote_task) = remote_task {
+        violations.extend(remote_task.await?.finish().await);
+    }
     violations.extend(
         injection_errors
             .iter()
@@ -259,6 +275,19 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
         kernel::trace_message("everything was read back; waiting for all stripes to be intact");
         lifecycle_day_task.abort_all();
         let may_have_lost_data = faults.iter().any(|fault| fault.kind.loses_data());
+        // If a node crashes before it has indexed a shard whose write its disk lost, no trace of the
+        // shard remains on that node. Only a scrub finds that it is missing.
+        let has_any_fault = |kinds: &[SimFaultKind]| kinds.iter().any(|kind| has_fault(*kind));
+        if has_any_fault(&[SimFaultKind::LostWrite, SimFaultKind::StrayWrite])
+            && has_any_fault(&[
+                SimFaultKind::Kill,
+                SimFaultKind::PowerCut,
+                SimFaultKind::RackLoss,
+                SimFaultKind::Blackout,
+            ])
+        {
+            metadata.cluster_command(ClusterCommand::Scrub).await??;
+        }
         // Read all objects once more after convergence. If an object's stripes were
         // garbage-collected by mistake, their metadata is gone too. Comparing the disks with the
         // metadata then finds nothing wrong, so only a read detects the loss.

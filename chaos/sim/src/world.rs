@@ -120,6 +120,7 @@ pub fn run_in_process(arguments: &Arguments) -> Result<bool> {
         use_versioned_bucket: !arguments.plain,
         use_direct_reads: arguments.direct_reads,
         use_backups: arguments.backups,
+        use_remotes: arguments.remotes,
         has_permanent_faults: arguments.permanent,
         fault_spec: arguments.fault_spec(),
         time_scale: arguments.timeout_scale,

@@ -6,6 +6,7 @@ pub mod endpoint;
 pub mod expiry;
 pub mod history;
 pub mod permissions;
+pub mod remotes;
 pub mod retrying;
 pub mod sent;
 pub mod sharing;
