@@ -26,6 +26,8 @@ const GROUPS_TRIED_FOR_HEALTH_MAX: u64 = 8;
 const GROUPS_TRIED_FOR_BALANCE_MAX: u64 = 64;
 /// Interval between attempts to find a placement. The attempts stop after `PLACEMENT_TIMEOUT`.
 const PLACEMENT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a write that finds no placement waits for a newer map before it fails.
+const MAP_REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay before choosing another placement after a node has become unavailable.
 const RESERVE_RETRY_DELAY: Duration = Duration::from_millis(1);
@@ -108,6 +110,7 @@ impl Placement {
     ) -> Result<PlacementReservation, FanoutError> {
         let seed = rand::random();
         let deadline = Instant::now() + PLACEMENT_TIMEOUT.scaled();
+        let mut has_refreshed_map = false;
         loop {
             let newest_map = gateway_state.metadata.map();
             let map = &*newest_map;
@@ -157,6 +160,15 @@ impl Placement {
                 return Err(unavailable_disks.disks_full_error());
             }
             if Instant::now() >= deadline {
+                // The cached map lags while the gateway polls a replica that has become
+                // unreachable, and may show nodes as down that are up again.
+                if !std::mem::replace(&mut has_refreshed_map, true) {
+                    let refresh = gateway_state.fetch_newer_map(map.epoch);
+                    let result = tokio::time::timeout(MAP_REFRESH_TIMEOUT.scaled(), refresh).await;
+                    if matches!(result, Ok(Some(_))) {
+                        continue;
+                    }
+                }
                 return Err(FanoutError::Unavailable(
                     no_placement_reason(map).to_owned(),
                 ));
