@@ -346,7 +346,8 @@ impl SourceObject<'_> {
             .ok_or_else(|| OpError::unexpected_response("CreateUpload"))?;
         let mut expected_digests = self.expected_digests(&head);
         if matches!(part_source, PartSource::OwnRanges(_)) {
-            // Of the source's digests, only CRC-64/NVME never depends on the part boundaries.
+            // The ETag and most checksums can depend on the part boundaries, which these ranges may
+            // not match. CRC-64/NVME always covers the whole object, so compare only that.
             expected_digests.is_etag_md5 = false;
             expected_digests
                 .checksums
