@@ -356,11 +356,9 @@ mod tests {
 
     #[test]
     fn grants_apply_to_their_grantees() {
-        let (anonymous, bob, carol) = (
-            Principal::anonymous(),
-            user_principal("bob"),
-            user_principal("carol"),
-        );
+        let anonymous = Principal::anonymous();
+        let bob = user_principal("bob");
+        let carol = user_principal("carol");
         let requesters = [(&anonymous, None), (&bob, Some("bob")), (&carol, None)];
         let can_each_requester_read = |grantee: Grantee, ignores_public_grants| {
             let acl = acl_with(&[(grantee, Permission::Read)]);
@@ -406,7 +404,8 @@ mod tests {
 
     #[test]
     fn owner_can_read_and_write_acl_without_any_grant() {
-        let (alice, bob) = (user_principal("alice"), user_principal("bob"));
+        let alice = user_principal("alice");
+        let bob = user_principal("bob");
         let is_allowed = |requester, action| {
             acl_with(&[])
                 .allow_reason(AclResource::Object, requester, action, false)

@@ -96,7 +96,8 @@ impl RequestedAcl {
     pub fn from_headers<'a>(
         headers: impl Iterator<Item = (&'a str, &'a str)>,
     ) -> Result<Self, AclError> {
-        let (mut canned_name, mut grants) = (None, Vec::new());
+        let mut canned_name = None;
+        let mut grants = Vec::new();
         for (name, value) in headers {
             if name == CANNED_ACL_HEADER {
                 if canned_name.replace(value.to_owned()).is_some() {
@@ -226,7 +227,8 @@ impl RequestedAcl {
 
 /// Parses a grant header: `id="…", uri="…", emailAddress="…"`. The quotes are optional.
 fn parse_grantees(header_value: &str) -> Result<Vec<Grantee>, AclError> {
-    let (mut grantees, mut rest) = (Vec::new(), header_value.trim());
+    let mut grantees = Vec::new();
+    let mut rest = header_value.trim();
     while !rest.is_empty() {
         let (grantee_type, value) = rest.split_once('=').ok_or(AclError::InvalidHeader)?;
         let value = value.trim_start();

@@ -453,7 +453,8 @@ mod tests {
     }
 
     fn decide_get_object(policies: &ApplicablePolicies<'_>, principal: &Principal) -> Decision {
-        let (context, resource) = (ConditionContext::default(), "arn:aws:s3:::data/a");
+        let context = ConditionContext::default();
+        let resource = "arn:aws:s3:::data/a";
         authorize_request(
             policies,
             &Request {

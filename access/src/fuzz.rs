@@ -81,10 +81,8 @@ fn check_decision_invariants(
             policy: policy.clone(),
         })
     };
-    let (identity_policy, resource_policy) = (
-        identity_policy.map(to_named_policy),
-        resource_policy.map(to_named_policy),
-    );
+    let identity_policy = identity_policy.map(to_named_policy);
+    let resource_policy = resource_policy.map(to_named_policy);
     let identity_policies: Vec<Arc<NamedPolicy>> = identity_policy.into_iter().collect();
     let applicable_policies = ApplicablePolicies {
         identity_policies: &identity_policies,

@@ -90,7 +90,8 @@ impl Policy {
             };
             return Err(PolicyError(message.to_owned()));
         };
-        let (mut supports_variables, mut statement_element) = (false, None);
+        let mut supports_variables = false;
+        let mut statement_element = None;
         for (element_name, value) in elements {
             match (element_name.as_str(), value) {
                 ("Version", Json::String(version)) if version == "2012-10-17" => {

@@ -58,10 +58,8 @@ pub fn run(arguments: &EncodeArguments) -> Result<()> {
     };
     let report = measure(&options, |progress_text| eprintln!("{progress_text}"))?;
     println!("{report}");
-    let (mut machine_description, mut json_rows) = (
-        report.machine.clone(),
-        report.rows.iter().map(cpu_row_json).collect::<Vec<_>>(),
-    );
+    let mut machine_description = report.machine.clone();
+    let mut json_rows = report.rows.iter().map(cpu_row_json).collect::<Vec<_>>();
     match Gpu::open(tenfour_erasure::best_codec(), OffloadPolicy::Always, 1) {
         Err(error) => println!("{error}"),
         Ok(gpu) => match gpu.bench(&options.shard_bytes, options.slice * GPU_DURATION_FACTOR) {

@@ -83,7 +83,8 @@ fn measure_mean_cost(
         let time = clock_gettime(ClockId::ProcessCPUTime);
         time.tv_sec as f64 * 1e6 + time.tv_nsec as f64 / 1e3
     };
-    let (start_time, initial_cpu_us) = (Instant::now(), read_process_cpu_us());
+    let start_time = Instant::now();
+    let initial_cpu_us = read_process_cpu_us();
     let operation_count = run_operations()? as f64;
     Ok(OperationCost {
         name,
@@ -99,7 +100,8 @@ fn measure_repeatedly(
     mut operation: impl FnMut(usize) -> io::Result<()>,
 ) -> io::Result<OperationCost> {
     measure_mean_cost(name, || {
-        let (start_time, mut iteration_count) = (Instant::now(), 0);
+        let start_time = Instant::now();
+        let mut iteration_count = 0;
         while iteration_count == 0 || start_time.elapsed() < MEASUREMENT_DURATION {
             operation(iteration_count)?;
             iteration_count += 1;
@@ -115,7 +117,8 @@ fn measure_round_trips() -> io::Result<Vec<OperationCost>> {
     client.set_nodelay(true)?;
     server.set_nodelay(true)?;
     let new_eventfd = || eventfd(0, EventfdFlags::CLOEXEC).map(File::from);
-    let (request_eventfd, response_eventfd) = (new_eventfd()?, new_eventfd()?);
+    let request_eventfd = new_eventfd()?;
+    let response_eventfd = new_eventfd()?;
     Ok(vec![
         measure_ping_pong("TCP round trip", (&client, &client), (&server, &server), 8)?,
         measure_ping_pong(
@@ -227,7 +230,8 @@ fn measure_disk(dir: &Path) -> io::Result<Vec<OperationCost>> {
 }
 
 fn measure_memory() -> io::Result<Vec<OperationCost>> {
-    let (data, mut copy_destination) = (vec![0x5a_u8; DATA_SET_MIB * MIB], vec![1; MIB]);
+    let data = vec![0x5a_u8; DATA_SET_MIB * MIB];
+    let mut copy_destination = vec![1; MIB];
     let measure_on_chunks = |name, operation: &mut dyn FnMut(&[u8])| {
         measure_repeatedly(name, |iteration| {
             operation(black_box(&data[iteration % DATA_SET_MIB * MIB..][..MIB]));

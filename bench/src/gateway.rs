@@ -204,8 +204,10 @@ impl BenchGateway {
 
     /// Creates the bucket if needed, and returns an HTTP client for it.
     pub(super) async fn create_bucket_and_client(&self) -> Result<S3> {
-        let (credentials, ca_bundle) = (&self.credentials, self.ca_bundle.as_deref());
-        let (http_endpoint, region) = (&self.http_endpoint, &self.region);
+        let credentials = &self.credentials;
+        let ca_bundle = self.ca_bundle.as_deref();
+        let http_endpoint = &self.http_endpoint;
+        let region = &self.region;
         let client = S3::with_ca_bundle(
             http_endpoint,
             region,

@@ -147,7 +147,8 @@ pub struct S3EndpointArguments {
 
 impl S3EndpointArguments {
     async fn create_bucket_and_client(&self) -> Result<S3> {
-        let (endpoint, credentials) = (&self.endpoint, (&self.access_key, &self.secret_key));
+        let endpoint = &self.endpoint;
+        let credentials = (&self.access_key, &self.secret_key);
         let ca_bundle = self.ca_bundle.as_deref();
         let client = S3::with_ca_bundle(
             endpoint,

@@ -82,7 +82,8 @@ pub(super) async fn store_empty_objects(
     let progress_bar = ProgressBar::new(end_key_number.saturating_sub(first_key_number));
     let mut workers = tokio::task::JoinSet::new();
     for worker_index in 0..concurrency {
-        let (client, progress_bar) = (client.clone(), progress_bar.clone());
+        let client = client.clone();
+        let progress_bar = progress_bar.clone();
         workers.spawn(async move {
             for key_number in
                 (first_key_number + worker_index..end_key_number).step_by(concurrency as usize)

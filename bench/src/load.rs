@@ -262,10 +262,12 @@ pub(super) async fn run<W: LoadClient>(
     let all_workers = async {
         let mut measurement = LoadMeasurement::empty()?;
         let mut idle_clients = Vec::with_capacity(clients.len());
-        let (start_time, request_count) = (Instant::now(), Arc::new(AtomicU64::new(0)));
+        let start_time = Instant::now();
+        let request_count = Arc::new(AtomicU64::new(0));
         let mut workers = tokio::task::JoinSet::new();
         for client in clients {
-            let (request_count, key_count) = (request_count.clone(), objects.key_count);
+            let request_count = request_count.clone();
+            let key_count = objects.key_count;
             let should_continue = move || match run_length {
                 RunLength::Time(duration) => start_time.elapsed() < duration,
                 RunLength::OnePass => request_count.fetch_add(1, Ordering::Relaxed) < key_count,

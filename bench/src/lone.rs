@@ -112,7 +112,8 @@ async fn compare_and_print(
         BenchCluster::new(full_stripe_cluster).await?,
         BenchCluster::new(shortened_stripe_cluster).await?,
     ];
-    let (mut rows, object_count) = (Vec::new(), (arguments.rounds * arguments.objects) as f64);
+    let mut rows = Vec::new();
+    let object_count = (arguments.rounds * arguments.objects) as f64;
     for (size_index, size) in arguments.sizes.iter().enumerate() {
         let mut totals = [TotalTimes::default(), TotalTimes::default()];
         let used_bytes_before = wait_and_fetch_usage(&bench_clusters).await?;
@@ -177,7 +178,8 @@ async fn wait_and_fetch_usage(bench_clusters: &[BenchCluster<'_>]) -> Result<Vec
 
 impl<'a> BenchCluster<'a> {
     async fn new(cluster: &'a LocalCluster) -> Result<Self> {
-        let (credentials, endpoints) = (cluster.credentials(), cluster.s3_endpoints());
+        let credentials = cluster.credentials();
+        let endpoints = cluster.s3_endpoints();
         let endpoint = endpoints
             .first()
             .context("the benchmark's cluster has no gateway")?;

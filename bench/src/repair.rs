@@ -122,10 +122,8 @@ async fn measure_repair(
         .dir
         .clone();
 
-    let (initial_cpu_seconds, initial_helper_bytes_read) = (
-        cpu_seconds_by_pid(cluster)?,
-        bytes_read_by_helpers(cluster).await?,
-    );
+    let initial_cpu_seconds = cpu_seconds_by_pid(cluster)?;
+    let initial_helper_bytes_read = bytes_read_by_helpers(cluster).await?;
     let initial_epoch = cluster.metadata().refresh_map().await?.epoch.0;
     eprintln!("simulating the loss of a disk: {}", disk_dir.display());
     let disk_loss_time = Instant::now();
@@ -165,7 +163,8 @@ async fn measure_repair(
 }
 
 async fn store_objects(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<()> {
-    let (credentials, endpoints) = (cluster.credentials(), cluster.s3_endpoints());
+    let credentials = cluster.credentials();
+    let endpoints = cluster.s3_endpoints();
     let endpoint = endpoints
         .first()
         .context("the benchmark's cluster has no gateway")?;
@@ -178,7 +177,8 @@ async fn store_objects(arguments: &RepairArguments, cluster: &LocalCluster) -> R
         &credentials.secret_key,
     )?;
     client.create_bucket().await?;
-    let (object_count, object_bytes) = (arguments.data.0 / arguments.object.0, arguments.object.0);
+    let object_count = arguments.data.0 / arguments.object.0;
+    let object_bytes = arguments.object.0;
     eprintln!("storing {object_count} objects of {} …", arguments.object);
     let mut workers = tokio::task::JoinSet::new();
     for worker_index in 0..PUT_CONCURRENCY {

@@ -287,7 +287,8 @@ pub(super) struct NativeWorker {
 
 impl NativeWorker {
     async fn put_many(&mut self, objects: &[(String, Pattern)], mut buffer: Buffer) -> Result<()> {
-        let (mut body_ranges, mut offset) = (Vec::new(), 0);
+        let mut body_ranges = Vec::new();
+        let mut offset = 0;
         for (_, content) in objects {
             let body_range = offset..offset + usize::try_from(content.len())?;
             content.copy_to(&mut buffer[body_range.clone()]);

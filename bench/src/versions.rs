@@ -33,10 +33,8 @@ pub struct VersionsArguments {
 pub async fn run(arguments: VersionsArguments) -> Result<()> {
     let client = arguments.endpoint.create_bucket_and_client().await?;
     client.enable_versioning().await?;
-    let (single_version_key, multi_version_key) = (
-        format!("versions/one/{}", rand::random::<u32>()),
-        "versions/many",
-    );
+    let single_version_key = format!("versions/one/{}", rand::random::<u32>());
+    let multi_version_key = "versions/many";
     let mut rows = vec![measure_key_latency(&client, &single_version_key, 1).await?];
     rows.push(measure_key_latency(&client, multi_version_key, arguments.versions).await?);
     table::print(&["versions of the key", "GET: ms", "PUT: ms"], &rows);
@@ -45,7 +43,8 @@ pub async fn run(arguments: VersionsArguments) -> Result<()> {
         list::store_empty_objects(&client, 0, arguments.keys, 1, arguments.concurrency.max(1))
             .await?;
     }
-    let (mut key_page_latencies, mut version_page_latencies) = (Vec::new(), Vec::new());
+    let mut key_page_latencies = Vec::new();
+    let mut version_page_latencies = Vec::new();
     for _ in 0..TIMED_REQUEST_COUNT {
         let started_at = Instant::now();
         let key_count = client
@@ -88,7 +87,8 @@ async fn measure_key_latency(client: &S3, key: &str, version_count: u64) -> Resu
     for _ in 0..version_count {
         client.put(key, Body::empty()).await?;
     }
-    let (mut get_latencies, mut put_latencies) = (Vec::<Duration>::new(), Vec::new());
+    let mut get_latencies = Vec::<Duration>::new();
+    let mut put_latencies = Vec::new();
     for _ in 0..TIMED_REQUEST_COUNT {
         let started_at = Instant::now();
         client.get_bytes(key, None).await?;

@@ -137,10 +137,8 @@ async fn run_measurements(cluster: &Cluster, object_count: u64) -> Result<Vec<Me
     println!(
         "GET p99: {baseline_p99_ms:.1} ms with all nodes up, {dead_node_p99_ms:.1} ms with a dead node"
     );
-    let (failover_seconds, restart_seconds) = (
-        measure_leader_failover(cluster, &clients).await?,
-        measure_full_restart(cluster, &clients).await?,
-    );
+    let failover_seconds = measure_leader_failover(cluster, &clients).await?;
+    let restart_seconds = measure_full_restart(cluster, &clients).await?;
     let repair_seconds = measure_wiped_node_repair(cluster).await?;
     Ok(vec![
         Measurement {
@@ -275,12 +273,10 @@ async fn measure_full_restart(cluster: &Cluster, clients: &[S3]) -> Result<f64> 
 }
 
 async fn measure_wiped_node_repair(cluster: &Cluster) -> Result<f64> {
-    let (_, started_at) = (
-        convergence::wait_for_convergence(cluster, WAIT_TIMEOUT, false)
-            .await?
-            .repair_result?,
-        Instant::now(),
-    );
+    let _ = convergence::wait_for_convergence(cluster, WAIT_TIMEOUT, false)
+        .await?
+        .repair_result?;
+    let started_at = Instant::now();
     faults::wipe_dir(&cluster.dir.join("node-07").join("target"))?;
     // Wait until the loss is detected; before that, the cluster looks healthy.
     let metadata = connect(&read_local_cluster_section(&cluster.dir)?).await?;

@@ -112,8 +112,9 @@ impl Cluster {
         std::fs::create_dir_all(dir)
             .with_context(|| format!("failed to create {}", dir.display()))?;
         let dir = dir.canonicalize()?;
-        let (data_dir, supervisor_log_path, next_start_scripts_dir) =
-            (dir.join("cluster"), dir.join("up.log"), dir.join("next"));
+        let data_dir = dir.join("cluster");
+        let supervisor_log_path = dir.join("up.log");
+        let next_start_scripts_dir = dir.join("next");
         std::fs::create_dir_all(&next_start_scripts_dir)?;
         let process_names = options.process_names();
         let network = options
@@ -216,11 +217,9 @@ impl Cluster {
                 .cloned()
                 .collect::<Vec<_>>()
         };
-        let (http_endpoints, tcp_endpoints, shm_endpoints) = (
-            endpoints_with_scheme("http:"),
-            endpoints_with_scheme("tcp:"),
-            endpoints_with_scheme("shm:"),
-        );
+        let http_endpoints = endpoints_with_scheme("http:");
+        let tcp_endpoints = endpoints_with_scheme("tcp:");
+        let shm_endpoints = endpoints_with_scheme("shm:");
         let replace_wildcard_addresses = |endpoints: Vec<String>| match &network {
             Some(network) => (1..)
                 .zip(endpoints)
@@ -231,10 +230,8 @@ impl Cluster {
                 .collect(),
             None => endpoints,
         };
-        let (http_endpoints, tcp_endpoints) = (
-            replace_wildcard_addresses(http_endpoints),
-            replace_wildcard_addresses(tcp_endpoints),
-        );
+        let http_endpoints = replace_wildcard_addresses(http_endpoints);
+        let tcp_endpoints = replace_wildcard_addresses(tcp_endpoints);
         let endpoint_pairs = tcp_endpoints.iter().zip(&shm_endpoints).enumerate();
         let rdma_endpoints = endpoint_pairs
             .map(|(index, (tcp_endpoint, shm_endpoint))| {
@@ -270,7 +267,8 @@ impl Cluster {
                 let cmdline_bytes = std::fs::read(format!("/proc/{pid}/cmdline")).ok()?;
                 let cmdline = String::from_utf8_lossy(&cmdline_bytes).into_owned();
                 let args: Vec<&str> = cmdline.split('\0').collect();
-                let (role, config_path) = (args.get(1)?, Path::new(args.get(3)?));
+                let role = args.get(1)?;
+                let config_path = Path::new(args.get(3)?);
                 let name = config_path.parent()?.strip_prefix(&self.dir).ok()?;
                 PROCESS_ROLES
                     .contains(role)

@@ -211,7 +211,9 @@ async fn run_clients(
     duration_seconds: u64,
     case_totals: &mut CaseTotals,
 ) -> Result<()> {
-    let (mut children, mut client_pids, mut pipes) = (Vec::new(), Vec::new(), Vec::new());
+    let mut children = Vec::new();
+    let mut client_pids = Vec::new();
+    let mut pipes = Vec::new();
     for _ in 0..client_count {
         let mut child = Command::new(std::env::current_exe()?)
             .args([
@@ -378,15 +380,14 @@ async fn connect(endpoint: &str) -> Result<Client> {
 pub async fn run_client(arguments: ClientArguments) -> Result<usize> {
     let client = connect(&arguments.endpoint).await?;
     let read_object = async |object_number: u64, buffer: Buffer| {
-        let (key, options) = (
-            (object_number % OBJECT_COUNT).to_string(),
-            GetOptions::default(),
-        );
+        let key = (object_number % OBJECT_COUNT).to_string();
+        let options = GetOptions::default();
         let (buffer, result) = client.get_object(BUCKET, &key, buffer, &options).await;
         result?;
         buffer.context("the SDK did not return the caller's buffer after a read")
     };
-    let (client, read_object) = (&client, &read_object);
+    let client = &client;
+    let read_object = &read_object;
     let warm_up_futures = (0..GETS_IN_FLIGHT).map(|reader_index| async move {
         let mut buffer = read_object(reader_index, client.buffer(OBJECT_BYTES).await?).await?;
         ensure!(

@@ -98,10 +98,8 @@ fn render_timeline(run_report: &RunReport) -> String {
             .iter()
             .filter(|fault| fault.was_injected && fault.victim == *victim_name)
         {
-            let (left, width) = (
-                time_to_x(fault.at),
-                (time_to_x(fault.until) - time_to_x(fault.at)).max(3.0),
-            );
+            let left = time_to_x(fault.at);
+            let width = (time_to_x(fault.until) - time_to_x(fault.at)).max(3.0);
             let tooltip = format!(
                 "{} at {:.1} s: {}",
                 fault.kind.name(),

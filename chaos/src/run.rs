@@ -282,10 +282,8 @@ async fn run_on_new_cluster(
         is_wire_encryption_disabled: false,
     };
     let mut cluster = Cluster::start(run_dir, &options).await?;
-    let (recorder, start_unix_time) = (
-        HistoryRecorder::default(),
-        SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?,
-    );
+    let recorder = HistoryRecorder::default();
+    let start_unix_time = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?;
     let load_result = LocalSet::new()
         .run_until(run_load_and_faults(
             &cluster,
@@ -320,7 +318,8 @@ async fn run_on_new_cluster(
         .violations
         .extend(checks::spread::check_spread(log_lines, may_fill_disks));
     if let Some(stripe_table) = stripe_table {
-        let (cluster_dir, forbid_orphans) = (run_dir.join("cluster"), arguments.no_orphans);
+        let cluster_dir = run_dir.join("cluster");
+        let forbid_orphans = arguments.no_orphans;
         let disk_check_task = tokio::task::spawn_blocking(move || {
             disks::check(&cluster_dir, &stripe_table, forbid_orphans)
         });
@@ -401,10 +400,8 @@ async fn run_load_and_faults(
         seed,
     )
     .await?;
-    let (process_count, initial_usage) = (
-        cluster.running_pids().len(),
-        resources::usage_by_process(cluster),
-    );
+    let process_count = cluster.running_pids().len();
+    let initial_usage = resources::usage_by_process(cluster);
     let deadline = Instant::now() + load_duration;
     let remote_task = tokio::task::spawn_local(remote_workload.run(deadline));
     let mut client_tasks = JoinSet::new();

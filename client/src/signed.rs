@@ -336,7 +336,8 @@ fn format_amz_date(time: SystemTime) -> String {
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default()
         .as_secs();
-    let (days_since_epoch, second_of_day) = (unix_seconds / 86_400, unix_seconds % 86_400);
+    let days_since_epoch = unix_seconds / 86_400;
+    let second_of_day = unix_seconds % 86_400;
     let date = format_date(i64::try_from(days_since_epoch).unwrap_or_default());
     format!(
         "{date}T{:02}{:02}{:02}Z",

@@ -29,7 +29,8 @@ fn assert_every_call_is_spawnable(client: &Client, device_region: &DeviceRegion)
     });
     let client = clone_client();
     assert_spawnable(async move {
-        let (get_options, put_options) = (GetOptions::default(), PutOptions::default());
+        let get_options = GetOptions::default();
+        let put_options = PutOptions::default();
         let body = client.buffer(1).await.unwrap().freeze();
         client
             .put_object("b", "k", &body, &put_options)
@@ -60,9 +61,11 @@ fn assert_every_call_is_spawnable(client: &Client, device_region: &DeviceRegion)
             .await
             .unwrap();
     });
-    let (client, device_region) = (clone_client(), device_region.clone());
+    let client = clone_client();
+    let device_region = device_region.clone();
     assert_spawnable(async move {
-        let (get_options, put_options) = (GetOptions::default(), PutOptions::default());
+        let get_options = GetOptions::default();
+        let put_options = PutOptions::default();
         client
             .put_from_device("b", "k", &device_region, &put_options)
             .await
@@ -101,7 +104,8 @@ fn assert_every_call_is_spawnable(client: &Client, device_region: &DeviceRegion)
     });
     let client = clone_client();
     assert_spawnable(async move {
-        let (options, mut entry_count) = (ListOptions::default(), 0);
+        let options = ListOptions::default();
+        let mut entry_count = 0;
         client.list("b", &options).await.unwrap();
         client
             .list_each("b", &options, &mut |entries| entry_count += entries.len())

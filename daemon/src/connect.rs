@@ -207,11 +207,9 @@ pub async fn connect_with_scope_and_retry(
     scope: ConfigScope,
     max_wait: Duration,
 ) -> Result<Metadata> {
-    let (deadline, mut backoff, mut log_limiter) = (
-        Instant::now() + max_wait,
-        POLL_INTERVAL,
-        LogLimiter::default(),
-    );
+    let deadline = Instant::now() + max_wait;
+    let mut backoff = POLL_INTERVAL;
+    let mut log_limiter = LogLimiter::default();
     let warn_after = Instant::now() + BOOTSTRAP_WARNING_DELAY;
     loop {
         let (error, is_transient) = match connect_with_scope(section, scope).await {
@@ -255,10 +253,8 @@ mod tests {
     #[tokio::test]
     async fn misconfiguration_backs_off_and_is_reported() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (address, attempt_count) = (
-            listener.local_addr().unwrap(),
-            Arc::<AtomicUsize>::default(),
-        );
+        let address = listener.local_addr().unwrap();
+        let attempt_count = Arc::<AtomicUsize>::default();
         let server_attempt_count = Arc::clone(&attempt_count);
         tokio::spawn(async move {
             while let Ok((mut stream, _)) = listener.accept().await {

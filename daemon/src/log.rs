@@ -231,10 +231,8 @@ where
         mut writer: Writer<'_>,
         event: &Event<'_>,
     ) -> fmt::Result {
-        let (is_json, level) = (
-            self.is_json.load(Ordering::Relaxed),
-            *event.metadata().level(),
-        );
+        let is_json = self.is_json.load(Ordering::Relaxed);
+        let level = *event.metadata().level();
         if !self.has_priority_prefix && !is_json {
             return self.text_formatter.format_event(context, writer, event);
         }
@@ -330,7 +328,8 @@ fn format_json_event(
 /// Parses a comma-separated list of `level` and `target=level` directives, which override the
 /// defaults in `LIBRARY_LEVELS`. `option_name` is only used in error messages.
 fn parse_filter(option_name: &str, directives: &str) -> Result<Targets> {
-    let (mut explicit_filter, mut inherited_filter) = (Targets::new(), Targets::new());
+    let mut explicit_filter = Targets::new();
+    let mut inherited_filter = Targets::new();
     for directive in LIBRARY_LEVELS
         .split(',')
         .chain(directives.split(','))
@@ -412,10 +411,8 @@ mod tests {
 
     #[test]
     fn journal_lines_have_priority_prefix() {
-        let (prefixed_output, unprefixed_output) = (
-            Arc::new(Mutex::new(Vec::new())),
-            Arc::new(Mutex::new(Vec::new())),
-        );
+        let prefixed_output = Arc::new(Mutex::new(Vec::new()));
+        let unprefixed_output = Arc::new(Mutex::new(Vec::new()));
         for (output, has_priority_prefix) in [(&prefixed_output, true), (&unprefixed_output, false)]
         {
             let output = Arc::clone(output);
@@ -437,8 +434,8 @@ mod tests {
         }
         let to_text =
             |output: &Mutex<Vec<u8>>| String::from_utf8(output.lock().unwrap().clone()).unwrap();
-        let (prefixed_text, unprefixed_text) =
-            (to_text(&prefixed_output), to_text(&unprefixed_output));
+        let prefixed_text = to_text(&prefixed_output);
+        let unprefixed_text = to_text(&unprefixed_output);
         let priorities: Vec<_> = prefixed_text.lines().map(|line| &line[..3]).collect();
         assert_eq!(priorities, ["<3>", "<3>", "<4>", "<6>", "<7>"]);
         let stripped_text: String = prefixed_text

@@ -155,8 +155,8 @@ fn read_u16_at(bytes: &[u8], offset: usize) -> Option<u16> {
 
 fn parse_attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     std::iter::from_fn(move || {
-        let (length, attribute_type) =
-            (usize::from(read_u16_at(bytes, 0)?), read_u16_at(bytes, 2)?);
+        let length = usize::from(read_u16_at(bytes, 0)?);
+        let attribute_type = read_u16_at(bytes, 2)?;
         let value = bytes.get(4..length)?;
         bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
         // The top two bits of the type are encoding flags.

@@ -116,7 +116,8 @@ fn check_dir_ownership_and_space(
     disk: &Disk,
     mount: &Mount,
 ) -> Vec<Finding> {
-    let (dir_path, path_under_host_root) = (disk.dir.display(), host_root.path(&disk.dir));
+    let dir_path = disk.dir.display();
+    let path_under_host_root = host_root.path(&disk.dir);
     let mut findings = Vec::new();
     if mount.mount_point.parent().is_none() && role.name == "node" {
         let text = format!(
@@ -205,7 +206,8 @@ fn parent_or_self(dir: &Path) -> &Path {
 
 /// Checks a file system and its underlying disk.
 fn check_file_system(host_root: &HostRoot, mount: &Mount) -> Vec<Finding> {
-    let (mount_point, mut findings) = (mount.mount_point.display(), Vec::new());
+    let mount_point = mount.mount_point.display();
+    let mut findings = Vec::new();
     let has_option = |option: &str| {
         mount
             .options

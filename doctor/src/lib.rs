@@ -137,10 +137,8 @@ fn run_host_checks(
     host_config: &HostConfig,
     query_dcb_settings: impl Fn(&str) -> io::Result<DcbSettings>,
 ) -> Vec<Finding> {
-    let (rdma_ports, processes) = (
-        devices::list_rdma_ports(host_root),
-        processes::list_processes(host_root),
-    );
+    let rdma_ports = devices::list_rdma_ports(host_root);
+    let processes = processes::list_processes(host_root);
     let mut all_findings = Vec::new();
     if host_config.roles.is_empty() {
         let text = "no process is configured for this host, so ports, disks and limits were not checked \

@@ -118,7 +118,8 @@ fn check_inactive_port(
             .read_text(port.sysfs_path(name))
             .unwrap_or_default()
     };
-    let (state, physical_state) = (read_attribute("state"), read_attribute("phys_state"));
+    let state = read_attribute("state");
+    let physical_state = read_attribute("phys_state");
     let (reason, fix_command) = match (port.kind, &port.interface) {
         (Kind::InfiniBand, _) if state.contains("INIT") => (
             "no subnet manager has configured the port: start a subnet manager on a host or \
@@ -205,7 +206,8 @@ fn check_active_port(host_root: &HostRoot, port: &RdmaPort) -> Vec<Finding> {
 }
 
 fn check_gids(host_root: &HostRoot, port: &RdmaPort) -> Vec<Finding> {
-    let (port_name, interface) = (port.name(), port.interface.as_deref().unwrap_or("DEVICE"));
+    let port_name = port.name();
+    let interface = port.interface.as_deref().unwrap_or("DEVICE");
     let mut findings = Vec::new();
     let address_texts: Vec<String> = port
         .addresses()
@@ -259,8 +261,8 @@ fn check_pcie_slot(host_root: &HostRoot, port: &RdmaPort) -> Option<Finding> {
             host_root.read_text(port.device_sysfs_path(&format!("{current_or_max}_link_speed")))?;
         text.split(' ').next()?.parse::<f64>().ok()
     };
-    let (current_lane_count, max_lane_count) =
-        (read_lane_count("current")?, read_lane_count("max")?);
+    let current_lane_count = read_lane_count("current")?;
+    let max_lane_count = read_lane_count("max")?;
     let degraded_speed = read_link_speed("current")
         .zip(read_link_speed("max"))
         .filter(|(current_speed, max_speed)| current_speed < max_speed);

@@ -219,10 +219,8 @@ fn check_ecn(host_root: &HostRoot, interface: &str, priority: u8) -> Option<Find
 fn congestion_counters_finding(host_root: &HostRoot, port: &RdmaPort) -> Option<Finding> {
     let read_counter =
         |name: &str| host_root.read_number(port.sysfs_path(&format!("hw_counters/{name}")));
-    let (marked_packet_count, notifications_sent) = (
-        read_counter("np_ecn_marked_roce_packets")?,
-        read_counter("np_cnp_sent")?,
-    );
+    let marked_packet_count = read_counter("np_ecn_marked_roce_packets")?;
+    let notifications_sent = read_counter("np_cnp_sent")?;
     let notifications_handled = read_counter("rp_cnp_handled")?;
     let port_name = port.name();
     let text = format!(

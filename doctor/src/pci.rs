@@ -107,7 +107,8 @@ fn check_gpudirect_support(host_root: &HostRoot) -> Finding {
 /// Finds PCI bridges whose ACS settings route transfers between an RDMA card and a GPU through the
 /// CPU.
 fn check_acs(host_root: &HostRoot) -> Finding {
-    let (mut redirecting_bridges, mut has_unreadable_bridge) = (Vec::new(), false);
+    let mut redirecting_bridges = Vec::new();
+    let mut has_unreadable_bridge = false;
     for pci_address in host_root.list_dir("sys/bus/pci/devices") {
         if !read_device_attribute(host_root, &pci_address, "class").starts_with("0x0604") {
             continue;

@@ -24,8 +24,8 @@ pub fn check_listen_ports(
     host_config: &HostConfig,
     processes: &[Process],
 ) -> Vec<Finding> {
-    let (listening_sockets, local_ips) =
-        (read_listening_sockets(host_root), read_local_ips(host_root));
+    let listening_sockets = read_listening_sockets(host_root);
+    let local_ips = read_local_ips(host_root);
     let endpoints = host_config
         .roles
         .iter()
@@ -52,7 +52,9 @@ fn check_endpoint(
     local_ips: &[IpAddr],
     processes: &[Process],
 ) -> Finding {
-    let (role_name, address, port) = (role.name, &endpoint.address, endpoint.port());
+    let role_name = role.name;
+    let address = &endpoint.address;
+    let port = endpoint.port();
     let ip = match address {
         HostPort::Ip(address) => Some(address.ip()),
         HostPort::Name(_) => None,

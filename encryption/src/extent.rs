@@ -359,10 +359,8 @@ mod tests {
 
     #[test]
     fn ciphertexts_never_repeat() {
-        let (key, plaintext) = (
-            DataKey::random(),
-            test_plaintext(2 * PACKAGE_PLAINTEXT_BYTES),
-        );
+        let key = DataKey::random();
+        let plaintext = test_plaintext(2 * PACKAGE_PLAINTEXT_BYTES);
         let [first_ciphertext, second_ciphertext] = [(); 2].map(|()| {
             key.extent_encryptor(STRIPE_ID, EXTENT_OFFSET)
                 .encrypt_extent(&plaintext)

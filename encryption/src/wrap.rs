@@ -110,7 +110,8 @@ mod tests {
 
     #[test]
     fn unwrapping_requires_same_key_and_associated_data() {
-        let (wrapping_key, data_key) = (WrappingKey::new(&[7; KEY_BYTES]), DataKey::random());
+        let wrapping_key = WrappingKey::new(&[7; KEY_BYTES]);
+        let data_key = DataKey::random();
         let wrapped_key = wrapping_key.wrap_key(&data_key, b"here");
         assert_eq!(wrapped_key.len(), WRAPPED_KEY_BYTES);
         assert_eq!(
@@ -146,11 +147,10 @@ mod tests {
 
     #[test]
     fn wrapping_is_randomized_and_debug_hides_keys() {
-        let (wrapping_key, data_key) = (WrappingKey::new(&[7; KEY_BYTES]), DataKey::random());
-        let (first_wrapped_key, second_wrapped_key) = (
-            wrapping_key.wrap_key(&data_key, b""),
-            wrapping_key.wrap_key(&data_key, b""),
-        );
+        let wrapping_key = WrappingKey::new(&[7; KEY_BYTES]);
+        let data_key = DataKey::random();
+        let first_wrapped_key = wrapping_key.wrap_key(&data_key, b"");
+        let second_wrapped_key = wrapping_key.wrap_key(&data_key, b"");
         assert_ne!(
             first_wrapped_key[..SALT_BYTES],
             second_wrapped_key[..SALT_BYTES]

@@ -20,7 +20,8 @@ const COLD_CACHE_TOTAL_BYTES: usize = 192 << 20;
 const STREAM_COUNTS: [usize; 5] = [1, 2, 4, 8, 16];
 
 fn measure_gb_per_s(streams: &[&[u8]], mut hash_chunks: impl FnMut(&[&[u8]])) -> f64 {
-    let (mut hashed_bytes, mut offset) = (0_usize, 0);
+    let mut hashed_bytes = 0_usize;
+    let mut offset = 0;
     let start = Instant::now();
     while start.elapsed() < MEASURE_DURATION {
         let chunks: Vec<&[u8]> = streams

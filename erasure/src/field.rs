@@ -63,7 +63,8 @@ const fn build_power_tables() -> PowerTables {
         powers: [0; 2 * MULTIPLICATIVE_ORDER],
         logarithms: [0; 256],
     };
-    let (mut power, mut exponent) = (1, 0);
+    let mut power = 1;
+    let mut exponent = 0;
     while exponent < MULTIPLICATIVE_ORDER {
         tables.powers[exponent] = power;
         tables.powers[exponent + MULTIPLICATIVE_ORDER] = power;

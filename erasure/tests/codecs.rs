@@ -406,10 +406,8 @@ fn verified_reconstruction_reports_corrupt_shard() {
 #[test]
 fn update_adjusts_parity_for_changed_shard() {
     for (shard_bytes, misalignment) in [(64, 0), (64 * 9, 1), (64 * 131, 37)] {
-        let (old_stripe, replacement_stripe) = (
-            random_stripe(shard_bytes, 29),
-            random_stripe(shard_bytes, 31),
-        );
+        let old_stripe = random_stripe(shard_bytes, 29);
+        let replacement_stripe = random_stripe(shard_bytes, 31);
         for codec in all_codecs() {
             for changed_shard_index in 0..10 {
                 let mut new_stripe = old_stripe.clone();

@@ -39,7 +39,8 @@ impl Backend for Gateway {
     }
 
     fn admin_handles(&self) -> Option<AdminHandles<'_>> {
-        let (metadata, gateway_name) = (self.metadata(), self.state.name.as_str());
+        let metadata = self.metadata();
+        let gateway_name = self.state.name.as_str();
         Some(AdminHandles {
             metadata,
             gateway_name,

@@ -194,7 +194,8 @@ impl ReadCache {
         if self.table.is_none() {
             return;
         }
-        let (mut remaining_chunks, mut chunk) = (chunks.iter(), &[][..]);
+        let mut remaining_chunks = chunks.iter();
+        let mut chunk = &[][..];
         let mut page_slices = Vec::new();
         for (_, range_in_page) in paged_extent.split_at_pages(range) {
             let mut remaining_bytes = (range_in_page.end - range_in_page.start) as usize;
@@ -416,10 +417,8 @@ mod tests {
     /// Simulates a GET. On a cache miss, generates the data and offers it to the cache. Returns
     /// true on a cache hit.
     fn read_through(cache: &ReadCache, stripe_counter: u64, length: usize) -> bool {
-        let (range, bytes) = (
-            stripe_range(stripe_counter, 0..length),
-            test_data(stripe_counter, length),
-        );
+        let range = stripe_range(stripe_counter, 0..length);
+        let bytes = test_data(stripe_counter, length);
         match cache.get(range, range) {
             Some(cached_bytes) => {
                 assert_eq!(cached_bytes, bytes);
@@ -498,7 +497,8 @@ mod tests {
     #[test]
     fn subrange_is_cached_without_its_extent() {
         let cache = new_cache(8 << 20);
-        let (extent, requested_range) = (stripe_range(1, 0..10 << 20), stripe_range(1, 5000..9000));
+        let extent = stripe_range(1, 0..10 << 20);
+        let requested_range = stripe_range(1, 5000..9000);
         for _ in 0..2 {
             assert_eq!(cache.get(extent, requested_range), None);
             cache.offer_range(requested_range, &[test_data(3, 4000)]);
@@ -514,7 +514,8 @@ mod tests {
     #[test]
     fn unaligned_range_is_cached_page_by_page() {
         let cache = new_cache(16 << 20);
-        let (extent, range) = (700..700 + 4 * PAGE_BYTES + 9, 5000..3 * PAGE_BYTES);
+        let extent = 700..700 + 4 * PAGE_BYTES + 9;
+        let range = 5000..3 * PAGE_BYTES;
         let paged_extent = PagedExtent {
             extent_range: stripe_range(1, extent.clone()),
         };
@@ -530,7 +531,8 @@ mod tests {
             );
             cache.offer_pages(paged_extent, range.clone(), &chunks);
         }
-        let (second_page_start, third_page_start) = (700 + PAGE_BYTES, 700 + 2 * PAGE_BYTES);
+        let second_page_start = 700 + PAGE_BYTES;
+        let third_page_start = 700 + 2 * PAGE_BYTES;
         for subrange in [
             5000..second_page_start,
             second_page_start + 3..third_page_start,
@@ -555,7 +557,8 @@ mod tests {
     #[test]
     fn corrupted_entries_are_not_served() {
         let cache = new_cache(8 << 20);
-        let (range, bytes) = (stripe_range(1, 0..40_000), test_data(1, 40_000));
+        let range = stripe_range(1, 0..40_000);
+        let bytes = test_data(1, 40_000);
         cache.offer_range(range, std::slice::from_ref(&bytes));
         cache.offer_range(range, std::slice::from_ref(&bytes));
         let table = cache.table.as_ref().unwrap();

@@ -426,7 +426,8 @@ impl PendingCommand {
     /// service returns the original reply. Otherwise the no-op uses up the id, so the original
     /// cannot be applied later.
     async fn resolve_outcome(self) {
-        let (command_id, (bucket, key)) = (self.command_ticket.id(), self.bucket_and_key.clone());
+        let command_id = self.command_ticket.id();
+        let (bucket, key) = self.bucket_and_key.clone();
         let no_op_command = IndexCommand::AbortUpload {
             bucket,
             key,

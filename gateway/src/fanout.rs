@@ -314,7 +314,8 @@ impl<'a> Fanout<'a> {
         shard_record: Frozen,
         record_buffer_guard: Option<RecordBufferGuard<'a>>,
     ) {
-        let (provider, record_bytes) = (credit.provider(), shard_record.len());
+        let provider = credit.provider();
+        let record_bytes = shard_record.len();
         let send_failed = credit
             .write_record(disk, shard_record, &self.inbox, self.attempts.len())
             .is_err();
@@ -326,7 +327,8 @@ impl<'a> Fanout<'a> {
                 .record_store(provider, record_bytes);
         }
         let record_buffer_guard = record_buffer_guard.filter(|_| !send_failed);
-        let (epoch, started_at) = (self.map.epoch, Instant::now());
+        let epoch = self.map.epoch;
+        let started_at = Instant::now();
         self.attempts.push(ShardWriteAttempt {
             shard_index,
             disk,
@@ -401,12 +403,10 @@ impl<'a> Fanout<'a> {
         };
         attempt.is_finished = true;
         attempt.record_buffer_guard = None;
-        let (shard_index, disk_id, epoch, started_at) = (
-            attempt.shard_index,
-            attempt.disk,
-            attempt.epoch,
-            attempt.started_at,
-        );
+        let shard_index = attempt.shard_index;
+        let disk_id = attempt.disk;
+        let epoch = attempt.epoch;
+        let started_at = attempt.started_at;
         trace::record_shard_span("store shard", started_at.into_std(), || {
             let location = ShardLocation {
                 node_id: self.map.node_of(disk_id),

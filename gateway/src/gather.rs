@@ -371,7 +371,8 @@ impl Gather {
             .node_traffic
             .record_fetch(link.provider(), range.len());
         let epoch = self.map.epoch;
-        let (sent_at, is_completed) = (Instant::now(), false);
+        let sent_at = Instant::now();
+        let is_completed = false;
         self.sent_fetches.push(SentFetch {
             shard_index,
             disk,
@@ -416,8 +417,9 @@ impl Gather {
             if fetch.is_in_flight(shard_state) && fetch.sent_at.elapsed() >= hedge_delay {
                 if !shard_state.is_late {
                     trace::record_shard_span("fetch shard", fetch.sent_at.into_std(), || {
-                        let (node_id, disk_id, shard_index) =
-                            (self.map.node_of(fetch.disk), fetch.disk, fetch.shard_index);
+                        let node_id = self.map.node_of(fetch.disk);
+                        let disk_id = fetch.disk;
+                        let shard_index = fetch.shard_index;
                         (
                             trace::ShardLocation {
                                 node_id,

@@ -97,7 +97,9 @@ impl Gateway {
         let used_versioned_query = AtomicBool::new(false);
         let build_query = |bucket: &AuthorizedBucket| {
             let group_id = self.metadata().group_of(bucket.id, key);
-            let (is_versioned, bucket, key) = (bucket.is_versioned(), bucket.id, key.clone());
+            let is_versioned = bucket.is_versioned();
+            let bucket = bucket.id;
+            let key = key.clone();
             used_versioned_query.store(is_versioned, Ordering::Relaxed);
             let part_position = if let ReadRange::Part(number) = requested_range {
                 Some(number)
@@ -165,7 +167,8 @@ impl Gateway {
         let view = view.ok_or(not_found_error)?;
         let object_version_id = view.attributes.id;
         if view.attributes.is_marker {
-            let (modified_ms, has_version_id) = (view.manifest.modified_ms, version.is_some());
+            let modified_ms = view.manifest.modified_ms;
+            let has_version_id = version.is_some();
             return Err(ReadError::DeleteMarker {
                 id: object_version_id,
                 modified_ms,
@@ -526,8 +529,8 @@ impl ObjectReader {
 
     /// Plans a read of about `max_bytes` within `segment`, which must contain `fetch_offset`.
     fn plan_next_step(&self, segment: &Segment, max_bytes: usize) -> ReadStep {
-        let (extent, offset_in_segment) =
-            (segment.extent, self.fetch_offset - segment.object_offset);
+        let extent = segment.extent;
+        let offset_in_segment = self.fetch_offset - segment.object_offset;
         let end_in_segment =
             (u64::from(extent.bytes)).min(offset_in_segment + self.end_offset - self.fetch_offset);
         let requested_range = offset_in_segment as usize..end_in_segment as usize;
@@ -641,10 +644,8 @@ impl ObjectReader {
             single_flight,
             ..
         } = &self.gateway;
-        let (mut step, paged_extent) = (
-            self.plan_next_step(segment, self.max_step_bytes),
-            self.paged_extent_for(segment),
-        );
+        let mut step = self.plan_next_step(segment, self.max_step_bytes);
+        let paged_extent = self.paged_extent_for(segment);
         match state
             .cache
             .first_cached_page_index(paged_extent, step.stored_range.clone())

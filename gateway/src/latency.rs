@@ -89,7 +89,8 @@ fn bucket_index(latency: Duration) -> usize {
 
 /// Returns a bucket's exclusive upper bound.
 fn bucket_upper_bound(index: usize) -> Duration {
-    let (octave, quarter_in_octave) = (index / 4, index as u64 % 4);
+    let octave = index / 4;
+    let quarter_in_octave = index as u64 % 4;
     Duration::from_micros((5 + quarter_in_octave) << octave)
 }
 
@@ -113,7 +114,8 @@ mod tests {
 
     #[test]
     fn hedge_delay_tracks_p99_within_bounds() {
-        let (min_delay, max_delay) = (Duration::from_millis(50), Duration::from_secs(1));
+        let min_delay = Duration::from_millis(50);
+        let max_delay = Duration::from_secs(1);
         let tracker = LatencyTracker::new(min_delay, max_delay);
         assert_eq!(tracker.hedge_delay(), min_delay);
         for _ in 0..320 {

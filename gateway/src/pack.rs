@@ -165,7 +165,8 @@ impl Packer {
         if !(1..=SMALL_BYTES_MAX).contains(&size) {
             return Ok(None);
         }
-        let (budget, charged_bytes) = (self.memory_budget.clone(), size + OBJECT_OVERHEAD_BYTES);
+        let budget = self.memory_budget.clone();
+        let charged_bytes = size + OBJECT_OVERHEAD_BYTES;
         let permit = if size <= TINY_BYTES_MAX {
             let acquire_result = timeout(
                 self.budget_timeout,
@@ -280,7 +281,8 @@ impl PackerState {
     }
 
     fn take_batch(&mut self, packer: &Arc<Packer>) -> ReadyBatch {
-        let (pending_by_group, now) = (std::mem::take(&mut self.pending_by_group), Instant::now());
+        let pending_by_group = std::mem::take(&mut self.pending_by_group);
+        let now = Instant::now();
         let batch_number = self.timer.start_batch(now);
         (
             Arc::new(StripeBatch {
@@ -402,7 +404,8 @@ impl Drop for StripeBatch {
 /// Splits the objects, in order, into lists that each fit in one stripe of `shape`. Only stripes
 /// with few data shards need more than one list.
 fn split_to_fit(objects: Vec<PendingObject>, shape: Shape) -> Vec<Vec<PendingObject>> {
-    let (mut objects_by_stripe, mut stripe_bytes) = (Vec::<Vec<PendingObject>>::new(), 0);
+    let mut objects_by_stripe = Vec::<Vec<PendingObject>>::new();
+    let mut stripe_bytes = 0;
     for object in objects {
         let bytes = object.small_object.stored_bytes();
         stripe_bytes += bytes;
@@ -473,11 +476,9 @@ async fn write_stripe(
                     offset: range.start as u32,
                     bytes: plaintext_length as u32,
                 };
-                let (stripe_ticket, stripe_row, batch) = (
-                    stripe_ticket.clone_for_another_command(),
-                    stripe_row.clone(),
-                    batch.clone(),
-                );
+                let stripe_ticket = stripe_ticket.clone_for_another_command();
+                let stripe_row = stripe_row.clone();
+                let batch = batch.clone();
                 let packed_object = PackedObject {
                     stripe_ticket,
                     stripe_row,

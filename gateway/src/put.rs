@@ -554,10 +554,8 @@ fn build_commit_command(
                     stripe_rows,
                 );
             }
-            let (new_version, bucket) = (
-                bucket.new_version_params(&key, attributes, modified_ms),
-                bucket.id,
-            );
+            let new_version = bucket.new_version_params(&key, attributes, modified_ms);
+            let bucket = bucket.id;
             match new_version {
                 None => IndexCommand::PutObject {
                     bucket,

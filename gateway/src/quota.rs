@@ -221,7 +221,8 @@ impl Gateway {
             // they do not add up to the quota. Run it in its own task, so that the caller's timeout
             // cannot cancel that correction.
             QuotaScope::Bucket(bucket_id) => {
-                let (metadata, bucket_id) = (metadata.clone(), *bucket_id);
+                let metadata = metadata.clone();
+                let bucket_id = *bucket_id;
                 let allocation_task =
                     tokio::spawn(
                         async move { metadata.allocate_quota(bucket_id, quota, None).await },
@@ -285,7 +286,9 @@ impl Gateway {
         key: &ObjectKey,
     ) -> Result<Usage, QueryError> {
         let response_future = self.query_group(authorizer, |bucket| {
-            let (bucket, version, key) = (bucket.id, Some(VersionRef::Null), key.clone());
+            let bucket = bucket.id;
+            let version = Some(VersionRef::Null);
+            let key = key.clone();
             let group = self.metadata().group_of(bucket, &key);
             (
                 group,
@@ -312,7 +315,8 @@ impl Gateway {
         part_number: u32,
     ) -> Result<u64, QueryError> {
         let response_future = self.query_group(authorizer, |bucket| {
-            let (bucket, key) = (bucket.id, key.clone());
+            let bucket = bucket.id;
+            let key = key.clone();
             let group = self.metadata().group_of(bucket, &key);
             (
                 group,
@@ -343,10 +347,8 @@ impl Gateway {
         group: MetaGroupId,
         extra_usage: Usage,
     ) -> Result<(), CommitError> {
-        let (scope, quota) = (
-            QuotaScope::Bucket(bucket.id),
-            Quota::from_settings(&bucket.settings),
-        );
+        let scope = QuotaScope::Bucket(bucket.id);
+        let quota = Quota::from_settings(&bucket.settings);
         // Lock the bucket's cached usage sample, so that only one request rebalances at a time. One
         // rebalancing may be enough for the waiting requests too.
         let sample_mutex = self.state.usage_cache.get_or_insert(scope.clone());
@@ -443,11 +445,9 @@ mod tests {
             (2, "films", "ann"),
             (3, "songs", "bob"),
         ] {
-            let (id, name, owner) = (
-                BucketId(id),
-                BucketName::new(name).unwrap(),
-                owner.to_owned(),
-            );
+            let id = BucketId(id);
+            let name = BucketName::new(name).unwrap();
+            let owner = owner.to_owned();
             let bucket = Bucket {
                 id,
                 name: name.clone(),

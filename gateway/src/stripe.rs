@@ -552,8 +552,8 @@ mod tests {
             let bytes: Vec<u8> = (0..data_bytes)
                 .map(|offset| (offset * 7 % 251) as u8)
                 .collect();
-            let (mut exact_size_stripe, mut shrunk_stripe) =
-                (new_builder(data_bytes), new_builder(10 << 20));
+            let mut exact_size_stripe = new_builder(data_bytes);
+            let mut shrunk_stripe = new_builder(10 << 20);
             exact_size_stripe.append(&bytes);
             shrunk_stripe.append(&bytes);
             let shrunk_stripe = shrunk_stripe.shrink_to_filled().unwrap();
@@ -592,10 +592,8 @@ mod tests {
             .copy_record_for_disk(index, DiskId(77), Epoch(10), &mut buffer)
             .unwrap();
         let copied_record = &buffer[..record_bytes];
-        let (original_header, copied_header) = (
-            ShardHeader::read(&stripe.record(index).unwrap(), crc64).unwrap(),
-            ShardHeader::read(copied_record, crc64).unwrap(),
-        );
+        let original_header = ShardHeader::read(&stripe.record(index).unwrap(), crc64).unwrap();
+        let copied_header = ShardHeader::read(copied_record, crc64).unwrap();
         assert_eq!(
             copied_header,
             ShardHeader {

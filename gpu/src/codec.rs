@@ -142,7 +142,8 @@ impl<D: Device> DeviceCodec<D> {
                 .bytes
                 .fetch_add((job.shard_bytes * DATA_SHARDS) as u64, Ordering::Relaxed);
         } else {
-            let (kernel_name, shard_bytes) = (job.work.kernel.name(), job.shard_bytes);
+            let kernel_name = job.work.kernel.name();
+            let shard_bytes = job.shard_bytes;
             self.engine.disable(DeviceError::Wrong {
                 kernel: kernel_name,
                 shard_bytes,

@@ -217,7 +217,8 @@ mod tests {
 
     #[test]
     fn startup_timeout_covers_slow_driver_and_error_suggests_persistence_daemon() {
-        let (gpu_count, startup_time_per_gpu) = (16, Duration::from_secs(3));
+        let gpu_count = 16;
+        let startup_time_per_gpu = Duration::from_secs(3);
         assert!(crate::selector::STARTUP_TIMEOUT > startup_time_per_gpu * gpu_count);
         assert!(
             DeviceError::Hung(startup_time_per_gpu)

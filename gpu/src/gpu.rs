@@ -154,10 +154,8 @@ impl Gpu {
         start_address: usize,
         bytes: usize,
     ) -> Result<(), DeviceError> {
-        let (module, registered_ranges) = (
-            self.module.clone(),
-            self.selector.codec().engine().registrations().clone(),
-        );
+        let module = self.module.clone();
+        let registered_ranges = self.selector.codec().engine().registrations().clone();
         // Registration faults in every page, so it takes longer for larger ranges.
         let extra_timeout = REGISTER_TIMEOUT_PER_GIB * (bytes >> 30) as u32;
         self.call_driver_with_timeout(extra_timeout, move || {
@@ -413,7 +411,8 @@ fn repeat_launches(
     const LAUNCHES_PER_WAIT: u64 = 16;
     launch(device_memory)?;
     device_memory.finish()?;
-    let (started_at, mut launch_count) = (Instant::now(), 0);
+    let started_at = Instant::now();
+    let mut launch_count = 0;
     while started_at.elapsed() < duration {
         for _ in 0..LAUNCHES_PER_WAIT {
             launch(device_memory)?;

@@ -108,7 +108,8 @@ impl<'a> StripeBuffer<'a> {
         codec: &dyn Codec,
         operation: Operation,
     ) -> Result<(Duration, Duration), CodecError> {
-        let (started_at, start_cpu_time) = (Instant::now(), thread_cpu_time());
+        let started_at = Instant::now();
+        let start_cpu_time = thread_cpu_time();
         let mut call_count = 0;
         loop {
             self.run_operation(codec, operation)?;
@@ -150,19 +151,18 @@ pub(crate) fn measure_costs<D: Device>(
     for operation in [Operation::Encode, Operation::Rebuild] {
         for shard_bytes in MEASURED_SHARD_SIZES {
             let mut stripe = StripeBuffer::new(stripe_buffer, shard_bytes);
-            let (mut cpu_latencies, mut device_latencies, mut offload_cpu_times) =
-                (Vec::new(), Vec::new(), Vec::new());
+            let mut cpu_latencies = Vec::new();
+            let mut device_latencies = Vec::new();
+            let mut offload_cpu_times = Vec::new();
             for _ in 0..ROUND_COUNT {
                 cpu_latencies.push(stripe.measure_round(&**codec.cpu(), operation)?.0);
                 let (device_latency, offload_cpu_time) = stripe.measure_round(codec, operation)?;
                 device_latencies.push(device_latency);
                 offload_cpu_times.push(offload_cpu_time);
             }
-            let (cpu_latency, device_latency, offload_cpu_time) = (
-                median(cpu_latencies),
-                median(device_latencies),
-                median(offload_cpu_times),
-            );
+            let cpu_latency = median(cpu_latencies);
+            let device_latency = median(device_latencies);
+            let offload_cpu_time = median(offload_cpu_times);
             cost_entries.push(StripeCost {
                 operation,
                 shard_bytes,

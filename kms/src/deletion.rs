@@ -139,7 +139,8 @@ mod tests {
 
     #[tokio::test]
     async fn waiting_period_starts_after_cluster_time_advances() {
-        let (waiting_period, long_timeout) = (Duration::from_secs(100), Duration::from_secs(60));
+        let waiting_period = Duration::from_secs(100);
+        let long_timeout = Duration::from_secs(60);
         // The three cases: cluster time is stale, has never been set, or does not advance.
         for (cluster_times, expected_delete_at_s, timeout) in [
             (

@@ -273,7 +273,8 @@ impl KeyManager {
                 encryption_context,
                 is_bucket_key_enabled,
             } => {
-                let (key_id, context) = (key_id.as_deref(), encryption_context.as_deref());
+                let key_id = key_id.as_deref();
+                let context = encryption_context.as_deref();
                 self.wrap_data_key(
                     config,
                     &data_key,
@@ -391,10 +392,8 @@ impl KeyManager {
                     .await?
             }
         };
-        let (key_id, encryption_context) = (
-            wrapping_key_id.to_owned(),
-            encryption_context.map(str::to_owned),
-        );
+        let key_id = wrapping_key_id.to_owned();
+        let encryption_context = encryption_context.map(str::to_owned);
         // `BucketKeyEnabled` is not reported for SSE-S3.
         Ok(Encryption {
             kind,

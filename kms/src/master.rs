@@ -114,7 +114,8 @@ mod tests {
 
     #[test]
     fn keys_parse_with_any_separator_and_are_redacted() {
-        let (old_key_hex, new_key_hex) = ("1f".repeat(32), "A0".repeat(32));
+        let old_key_hex = "1f".repeat(32);
+        let new_key_hex = "A0".repeat(32);
         for text in [
             format!("{old_key_hex}\n{new_key_hex}\n"),
             format!("\u{feff}{old_key_hex},{new_key_hex}"),

@@ -37,7 +37,8 @@ async fn run_benchmarks() {
     let dir =
         tempfile::tempdir_in(std::env::var_os("TENFOUR_BENCH_DIR").unwrap_or_else(|| ".".into()))
             .expect("failed to create a temporary directory");
-    let (cluster_id, cluster_key) = (ClusterId([1; 16]), ClusterKey::from_bytes([2; 32]));
+    let cluster_id = ClusterId([1; 16]);
+    let cluster_key = ClusterKey::from_bytes([2; 32]);
     let replica_addresses: BTreeMap<u64, SocketAddr> = (1..=3)
         .map(|replica_id| (replica_id, free_address()))
         .collect();
@@ -98,7 +99,8 @@ async fn run_benchmarks() {
         .expect("failed to acquire a lease");
 
     tokio::time::sleep(Duration::from_secs(1)).await;
-    let (cpu_before, idle_period) = (cpu_time(), Duration::from_secs(3));
+    let cpu_before = cpu_time();
+    let idle_period = Duration::from_secs(3);
     tokio::time::sleep(idle_period).await;
     let cpu_fraction = (cpu_time() - cpu_before).as_secs_f64() / idle_period.as_secs_f64();
     println!(
@@ -163,10 +165,8 @@ impl BenchmarkClient {
         let key = ObjectKey::new(&format!("caller-{caller_id}/object-{}", iteration % 64))
             .expect("valid key");
         let meta_group_id = self.metadata.group_of(self.bucket_id, &key);
-        let (command_ticket, mut stripe_ticket) = (
-            self.lease.allocate_command(),
-            self.lease.allocate_stripe(meta_group_id),
-        );
+        let command_ticket = self.lease.allocate_command();
+        let mut stripe_ticket = self.lease.allocate_stripe(meta_group_id);
         let stripe_row = StripeRow {
             id: stripe_ticket.id(),
             group: PlacementGroupId(1),
@@ -253,7 +253,8 @@ async fn measure_and_print<F, R>(
     F: Fn(Arc<BenchmarkClient>, usize, u64) -> R + Copy + Send + 'static,
     R: Future<Output = ()> + Send,
 {
-    let (cpu_before, started_at) = (cpu_time(), Instant::now());
+    let cpu_before = cpu_time();
+    let started_at = Instant::now();
     let tasks = (0..caller_count).map(|caller_id| {
         let client = Arc::clone(client);
         tokio::spawn(async move {
@@ -269,7 +270,8 @@ async fn measure_and_print<F, R>(
     let latencies_by_caller = futures::future::try_join_all(tasks)
         .await
         .expect("a caller task panicked");
-    let (elapsed, cpu_elapsed) = (started_at.elapsed(), cpu_time() - cpu_before);
+    let elapsed = started_at.elapsed();
+    let cpu_elapsed = cpu_time() - cpu_before;
     let mut all_latencies: Vec<Duration> = latencies_by_caller.into_iter().flatten().collect();
     all_latencies.sort_unstable();
     let operation_count = all_latencies.len().max(1);

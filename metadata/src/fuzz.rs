@@ -419,7 +419,8 @@ mod tests {
             lease: LeaseId(70_000),
             sequence: 12,
         };
-        let (bucket, key) = (BucketId(3), ObjectKey::new("photos/ä").unwrap());
+        let bucket = BucketId(3);
+        let key = ObjectKey::new("photos/ä").unwrap();
         let command = IndexCommand::DeleteObject {
             bucket,
             key,
@@ -480,7 +481,8 @@ mod tests {
         let Envelope {
             id, config_version, ..
         } = sample_envelope();
-        let (bucket, key) = (BucketId(3), ObjectKey::new("photos/ä").unwrap());
+        let bucket = BucketId(3);
+        let key = ObjectKey::new("photos/ä").unwrap();
         let version = VersionId::new(300, 1 << 40);
         let retention = Some(Retention {
             mode: RetentionMode::Governance,
@@ -548,7 +550,8 @@ mod tests {
             error: "away".to_owned(),
         };
         let start_after = Some(("photos/ä".to_owned(), Some(VersionRef::Null)));
-        let (prefix, delimiter) = ("photos/".to_owned(), Some("/".to_owned()));
+        let prefix = "photos/".to_owned();
+        let delimiter = Some("/".to_owned());
         let list_request = ListVersionsRequest {
             bucket,
             prefix,
@@ -747,7 +750,9 @@ mod tests {
             oldest_cycle_age_seconds: Some(300),
             ..ScrubProgress::default()
         };
-        let (node, epoch, poisoned_disks) = (NodeId(3), Epoch(8), vec![DiskId(7)]);
+        let node = NodeId(3);
+        let epoch = Epoch(8);
+        let poisoned_disks = vec![DiskId(7)];
         let disks = vec![DiskStatus {
             disk: DiskId(7),
             healthy: true,
@@ -756,14 +761,16 @@ mod tests {
             capacity_bytes: 1 << 40,
             flushes: 5,
         }];
-        let (dir, reason) = ("/mnt/7".to_owned(), "it is being opened".to_owned());
+        let dir = "/mnt/7".to_owned();
+        let reason = "it is being opened".to_owned();
         let offline_disks = vec![OfflineDisk {
             disk: DiskId(7),
             dir,
             is_opening: true,
             reason,
         }];
-        let (is_opening, clock_ms) = (true, 1_767_225_600_000);
+        let is_opening = true;
+        let clock_ms = 1_767_225_600_000;
         let heartbeat = Heartbeat {
             node,
             epoch,
@@ -1009,7 +1016,8 @@ mod tests {
         changes.set(Space::Objects, b"photos/2".to_vec(), None);
         store.commit_entries(&(5..=6), changes).unwrap();
         let change_log_bytes = std::fs::read(dir.path().join("changed/0000000000000005")).unwrap();
-        let (changed_keys, mut stream) = (store.changed_keys(4, 6).unwrap().unwrap(), Vec::new());
+        let changed_keys = store.changed_keys(4, 6).unwrap().unwrap();
+        let mut stream = Vec::new();
         write_increment(&*store.freeze().unwrap(), &changed_keys, &mut stream).unwrap();
         let to_snapshot = |(group_id, applied_index)| GroupSnapshot {
             group: MetaGroupId(group_id),

@@ -258,11 +258,9 @@ pub fn stage_restore(
             (*id, replica)
         })
         .collect();
-    let (mut first_replica, mut comparison_totals, mut shards_on_disks): (
-        Option<StagedReplica>,
-        _,
-        _,
-    ) = (None, ComparisonTotals::default(), shards);
+    let mut first_replica: Option<StagedReplica> = None;
+    let mut comparison_totals = ComparisonTotals::default();
+    let mut shards_on_disks = shards;
     for (replica_id, replica_staging_dir) in locations.keys().zip(&staging_dirs) {
         let mut staged_replica =
             StagedReplica::create(replica_staging_dir, *replica_id, &members, &source)?;
@@ -305,7 +303,8 @@ pub fn stage_restore(
 fn marker_of_interrupted_install(
     locations: &BTreeMap<u64, ReplicaLocation>,
 ) -> Result<Option<String>, RestoreError> {
-    let (mut marker_texts, mut has_replica_awaiting_install) = (Vec::new(), false);
+    let mut marker_texts = Vec::new();
+    let mut has_replica_awaiting_install = false;
     for location in locations.values() {
         let staged_marker_text = read_marker(&staging_dir(&location.dir))?;
         has_replica_awaiting_install |= staged_marker_text.is_some();

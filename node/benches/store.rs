@@ -86,8 +86,9 @@ fn bench_appends(
             .copy_from_slice(&payload);
         completion_sender.send(FreeBuffer(buffer)).unwrap();
     }
-    let (initial_flush_count, initial_cpu_time, started_at) =
-        (store.status().flushes, cpu_time(), Instant::now());
+    let initial_flush_count = store.status().flushes;
+    let initial_cpu_time = cpu_time();
+    let started_at = Instant::now();
     for stripe_counter in 0..append_count {
         let FreeBuffer(buffer) = completion_receiver.recv().unwrap();
         keys.push(submit_append(
@@ -180,7 +181,8 @@ fn bench_reads(
             .unwrap();
     }
     let read_count = keys.len().min(20_000) as u64;
-    let (initial_cpu_time, started_at) = (cpu_time(), Instant::now());
+    let initial_cpu_time = cpu_time();
+    let started_at = Instant::now();
     for read_index in 0..read_count {
         let buffer = completion_receiver.recv().unwrap();
         let completion_sender = completion_sender.clone();
@@ -225,7 +227,8 @@ fn print_row(
     elapsed: Duration,
     cpu_time_used: Duration,
 ) {
-    let (elapsed_seconds, operation_count) = (elapsed.as_secs_f64(), completed_count as f64);
+    let elapsed_seconds = elapsed.as_secs_f64();
+    let operation_count = completed_count as f64;
     let total_bytes = operation_count * payload_bytes as f64;
     let per_flush_column = flush_count.map_or(operation_label.to_owned(), |flush_count| {
         format!("{:.1}", operation_count / flush_count as f64)

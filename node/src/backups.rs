@@ -99,7 +99,8 @@ fn start_removals<M: RecordMemory>(
     removal_tasks.retain(|_, task| !task.is_finished());
     let backup_series = Arc::new(backup_series);
     for (disk_id, store) in disks {
-        let (store, backup_series) = (Arc::clone(store), Arc::clone(&backup_series));
+        let store = Arc::clone(store);
+        let backup_series = Arc::clone(&backup_series);
         let removal = async move {
             remove_obsolete_backups(
                 &store,
@@ -198,8 +199,10 @@ mod tests {
 
     /// Builds the on-disk record of one shard of the given backup.
     fn backup_shard_record(backup_number: u64) -> VerifiedRecord<AlignedBuffer> {
-        let (payload, stripe) = ([7; 4096], chunk_stripe_id(backup_number, 0));
-        let (checksums, index) = (block_sums(&payload), ShardIndex::new(3).unwrap());
+        let payload = [7; 4096];
+        let stripe = chunk_stripe_id(backup_number, 0);
+        let checksums = block_sums(&payload);
+        let index = ShardIndex::new(3).unwrap();
         let digest = shard_digest(stripe, index, 4096, &checksums);
         let header = ShardHeader {
             stripe,
@@ -303,10 +306,8 @@ mod tests {
     #[tokio::test]
     async fn backups_are_removed_only_for_trusted_metadata() {
         let dir = tempfile::tempdir().unwrap();
-        let (store, mut backup_series) = (
-            create_store(FaultyDisk::new(dir.path())).await,
-            series_retaining_backup_5(),
-        );
+        let store = create_store(FaultyDisk::new(dir.path())).await;
+        let mut backup_series = series_retaining_backup_5();
         assert_eq!(
             remove_obsolete_backups(&store, &backup_series, 1, None).await,
             0,

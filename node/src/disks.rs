@@ -64,10 +64,8 @@ type OpenDiskFn =
 
 /// Returns the configured disks that are not fully in service, with the reasons.
 pub(crate) fn offline_disks(config: &NodeConfig, node_state: &SharedNodeState) -> Vec<OfflineDisk> {
-    let (open_disks, unopened_disk_states) = (
-        node_state.open_disks(),
-        node_state.unopened_disk_states.borrow().clone(),
-    );
+    let open_disks = node_state.open_disks();
+    let unopened_disk_states = node_state.unopened_disk_states.borrow().clone();
     let describe_unopened_disk = |disk_config: &DiskConfig| {
         let (is_opening, reason) = match (
             open_disks.get(&disk_config.id),
@@ -148,7 +146,8 @@ impl DiskOpener {
         open_device: impl Fn(&DiskConfig) -> io::Result<D> + Send + Sync + 'static,
         on_poison: PoisonCallback,
     ) -> Self {
-        let (node_config, store_on_poison) = (config.clone(), Arc::clone(&on_poison));
+        let node_config = config.clone();
+        let store_on_poison = Arc::clone(&on_poison);
         let open_disk = move |disk_config: &DiskConfig, progress: &ScanProgress| {
             open_disk_with_fast_retries(
                 &node_config,
@@ -258,7 +257,8 @@ impl OpenerState {
 
     /// Opens a disk, retrying while it is missing, read-only or in use.
     async fn open_with_retries(self: Arc<Self>, config_index: usize, disk_config: DiskConfig) {
-        let (mut first_read_only_error_at, mut is_transient_error) = (None, false);
+        let mut first_read_only_error_at = None;
+        let mut is_transient_error = false;
         loop {
             let error = match self.open_in_thread(&disk_config, is_transient_error).await {
                 Ok(store) => {
@@ -374,8 +374,9 @@ impl OpenerState {
         let progress = Arc::<ScanProgress>::default();
         let _cancel_guard = CancelOnDrop(Arc::clone(&progress));
         let (result_sender, mut result_receiver) = oneshot::channel();
-        let (opener_state, thread_disk_config, thread_progress) =
-            (Arc::clone(self), disk_config.clone(), Arc::clone(&progress));
+        let opener_state = Arc::clone(self);
+        let thread_disk_config = disk_config.clone();
+        let thread_progress = Arc::clone(&progress);
         let open_and_send_result = move || {
             drop(result_sender.send((opener_state.open_disk)(
                 &thread_disk_config,
@@ -383,7 +384,8 @@ impl OpenerState {
             )));
         };
         let into_start_error = |source: OpenError| {
-            let (disk, dir) = (disk_config.id, disk_config.dir.clone());
+            let disk = disk_config.id;
+            let dir = disk_config.dir.clone();
             StartError::Disk { disk, dir, source }
         };
         std::thread::Builder::new()
@@ -407,7 +409,8 @@ impl OpenerState {
             }
         }
         self.set_open_state(disk_config, DiskOpenState::Opening(Arc::clone(&progress)));
-        let (mut last_response_count, mut is_marked_lost) = (progress.disk_response_count(), false);
+        let mut last_response_count = progress.disk_response_count();
+        let mut is_marked_lost = false;
         loop {
             match timeout(self.hung_disk_timeout, &mut result_receiver).await {
                 Ok(result) => {
@@ -517,7 +520,8 @@ mod tests {
             ClusterKey::from_bytes([3; 32]),
             NodeId(1),
         );
-        let (id, disk_dir) = (DiskId(1), dir.path().to_owned());
+        let id = DiskId(1);
+        let disk_dir = dir.path().to_owned();
         config.disks = vec![DiskConfig {
             id,
             dir: disk_dir,

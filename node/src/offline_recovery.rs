@@ -140,7 +140,8 @@ impl RecoveryDisks {
         cluster_key: ClusterKey,
         dirs: &[PathBuf],
     ) -> (Self, Vec<(PathBuf, OpenError)>) {
-        let (mut sources, mut open_failures) = (Vec::<Box<dyn RecoverySource>>::new(), Vec::new());
+        let mut sources = Vec::<Box<dyn RecoverySource>>::new();
+        let mut open_failures = Vec::new();
         for dir in dirs {
             match OfflineDiskStore::open(dir, cluster) {
                 Ok(source) => sources.push(Box::new(source)),
@@ -341,8 +342,8 @@ impl RecoveryDisks {
                         readable_shard_count += 1;
                     }
                     Err(error) => {
-                        let (shard_index, target_id) =
-                            (copy.key.index, source.node_and_disk_id().1);
+                        let shard_index = copy.key.index;
+                        let target_id = source.node_and_disk_id().1;
                         tracing::warn!(
                             stripe = %stripe_id,
                             index = %shard_index,
@@ -377,7 +378,8 @@ fn iter_copies_from(
         index,
         digest: Digest([0; DIGEST_BYTES]),
     };
-    let (mut cursor, mut is_last_page) = (ShardIndex::new(0).map(lowest_key), false);
+    let mut cursor = ShardIndex::new(0).map(lowest_key);
+    let mut is_last_page = false;
     let mut page_copies = Vec::new().into_iter();
     std::iter::from_fn(move || {
         loop {

@@ -69,7 +69,8 @@ mod tests {
     #[test]
     fn rate_is_enforced_and_idle_time_allows_no_burst() {
         let limiter = RateLimiter::new(1000);
-        let (started_at, half_second) = (Instant::now(), Duration::from_millis(500));
+        let started_at = Instant::now();
+        let half_second = Duration::from_millis(500);
         let start_times: Vec<_> = (0..5)
             .filter_map(|_| limiter.reserve(500, started_at))
             .collect();
@@ -94,7 +95,8 @@ mod tests {
 
     #[test]
     fn existing_reservations_count_against_the_time_limit() {
-        let (limiter, hour) = (RateLimiter::new(1), Duration::from_secs(3600));
+        let limiter = RateLimiter::new(1);
+        let hour = Duration::from_secs(3600);
         assert!(limiter.can_finish_within(3600, hour) && !limiter.can_finish_within(3601, hour));
         limiter.reserve(7200, Instant::now());
         assert!(!limiter.can_finish_within(1, hour));

@@ -157,8 +157,9 @@ impl StripeRowScan {
         {
             return Ok(None);
         }
-        let (selectors, after, limit) =
-            (self.selectors.clone(), self.after_stripe_id, ROWS_PER_PAGE);
+        let selectors = self.selectors.clone();
+        let after = self.after_stripe_id;
+        let limit = ROWS_PER_PAGE;
         match self
             .metadata
             .query(
@@ -181,7 +182,8 @@ impl StripeRowScan {
         &self,
         meta_group: MetaGroupId,
     ) -> Result<StripePage<StripeRow>, RowFetchError> {
-        let (after, limit) = (self.after_stripe_id, ROWS_PER_PAGE);
+        let after = self.after_stripe_id;
+        let limit = ROWS_PER_PAGE;
         let query = match self.fallback {
             ScanFallback::All => IndexQuery::Stripes { after, limit },
             ScanFallback::WithOverrides => IndexQuery::StripesWithOverrides { after, limit },
@@ -221,7 +223,8 @@ mod tests {
             .unwrap()
             .local_addr()
             .unwrap();
-        let (cluster_id, cluster_key) = (ClusterId([1; 16]), ClusterKey::from_bytes([3; 32]));
+        let cluster_id = ClusterId([1; 16]);
+        let cluster_key = ClusterKey::from_bytes([3; 32]);
         let root_user = User {
             access_key: "root".to_owned(),
             secret_key: "secret".to_owned(),
@@ -243,7 +246,8 @@ mod tests {
             root_user: Some(root_user),
             ..config
         };
-        let (server, started_at) = (MetadataServer::start(config).await.unwrap(), Instant::now());
+        let server = MetadataServer::start(config).await.unwrap();
+        let started_at = Instant::now();
         loop {
             match Metadata::connect(MetadataClientOptions::new(
                 cluster_id,
@@ -278,8 +282,8 @@ mod tests {
         for placement_group_id in 0..placement_group_count {
             let key = ObjectKey::new(&format!("object-{placement_group_id}")).unwrap();
             let meta_group = metadata.group_of(bucket.id, &key);
-            let (mut stripe_ticket, command_ticket) =
-                (lease.allocate_stripe(meta_group), lease.allocate_command());
+            let mut stripe_ticket = lease.allocate_stripe(meta_group);
+            let command_ticket = lease.allocate_command();
             let shard_override = PlacementOverride {
                 index: ShardIndex::new(3).unwrap(),
                 disk: DiskId(77),
@@ -313,7 +317,9 @@ mod tests {
                     bytes: 5,
                 }]),
             };
-            let (bucket, precondition, stripes) = (bucket.id, Precondition::None, vec![row]);
+            let bucket = bucket.id;
+            let precondition = Precondition::None;
+            let stripes = vec![row];
             let put_command = IndexCommand::PutObject {
                 bucket,
                 key,

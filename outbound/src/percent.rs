@@ -8,10 +8,8 @@ pub fn percent_decode(text: &str, plus_is_space: bool) -> Option<String> {
     while let Some(byte) = bytes.next() {
         out.push(match byte {
             b'%' => {
-                let (high, low) = (
-                    parse_hex_digit(bytes.next()?)?,
-                    parse_hex_digit(bytes.next()?)?,
-                );
+                let high = parse_hex_digit(bytes.next()?)?;
+                let low = parse_hex_digit(bytes.next()?)?;
                 high << 4 | low
             }
             b'+' if plus_is_space => b' ',

@@ -167,10 +167,8 @@ fn shards_per_node(node_count: usize, shape: Shape) -> (u64, u64) {
 fn fill_with_stripes(remaining_free_bytes: &mut [u64], shape: Shape) -> u64 {
     let (base_shard_count, extra_shards_per_stripe) =
         shards_per_node(remaining_free_bytes.len(), shape);
-    let (max_free_bytes, min_free_bytes) = (
-        remaining_free_bytes.first().copied().unwrap_or(0),
-        remaining_free_bytes.last().copied().unwrap_or(0),
-    );
+    let max_free_bytes = remaining_free_bytes.first().copied().unwrap_or(0);
+    let min_free_bytes = remaining_free_bytes.last().copied().unwrap_or(0);
     let total_free_bytes = remaining_free_bytes
         .iter()
         .fold(0, |sum: u64, free_bytes| sum.saturating_add(*free_bytes));
@@ -219,7 +217,8 @@ fn fill_with_stripes(remaining_free_bytes: &mut [u64], shape: Shape) -> u64 {
 /// Returns the highest number up to `max` that satisfies `predicate`, by binary search. `predicate`
 /// must be true for 0. Once it is false, it must be false for all higher numbers.
 fn max_satisfying(max: u64, predicate: impl Fn(u64) -> bool) -> u64 {
-    let (mut low, mut high) = (0, max);
+    let mut low = 0;
+    let mut high = max;
     while low < high {
         let middle = low + (high - low).div_ceil(2);
         if predicate(middle) {

@@ -161,7 +161,8 @@ impl DiskLocation<'_> {
         same_rack_locations.fold(
             (0, 0, 0),
             |(node_shards, rack_shards, disk_shards), other| {
-                let (same_node, same_disk) = (other.node == self.node, other.disk == self.disk);
+                let same_node = other.node == self.node;
+                let same_disk = other.disk == self.disk;
                 (
                     node_shards + u16::from(same_node),
                     rack_shards + 1,

@@ -104,7 +104,8 @@ impl MapDelta {
         deltas: impl IntoIterator<Item = &'a Self>,
         old_map: &ClusterMap,
     ) -> Result<ClusterMap, DeltaError> {
-        let (mut map, mut expected_checksum): (ClusterMap, Option<u64>) = (old_map.clone(), None);
+        let mut map: ClusterMap = old_map.clone();
+        let mut expected_checksum: Option<u64> = None;
         for delta in deltas {
             delta.apply_without_checksum(&mut map)?;
             expected_checksum = Some(delta.new_map_checksum);
@@ -220,10 +221,8 @@ mod tests {
                 },
             )
         };
-        let (nodes, disks) = (
-            (1..=node_count).map(make_node).collect(),
-            (1..=node_count).map(make_disk).collect(),
-        );
+        let nodes = (1..=node_count).map(make_node).collect();
+        let disks = (1..=node_count).map(make_disk).collect();
         let mut map = ClusterMap {
             epoch: Epoch(5),
             nodes,

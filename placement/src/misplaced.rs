@@ -228,7 +228,9 @@ mod tests {
             lease: LeaseId(1),
             counter: 7,
         };
-        let (digests, group, epoch) = ([Digest([0; 16]); 14], PlacementGroupId(0), Epoch(1));
+        let digests = [Digest([0; 16]); 14];
+        let group = PlacementGroupId(0);
+        let epoch = Epoch(1);
         let mut row = StripeRow {
             id,
             group,
@@ -383,7 +385,8 @@ mod tests {
                 lease: LeaseId(1),
                 counter: 7,
             };
-            let (digests, epoch) = ([Digest([0; 16]); 14], Epoch(1));
+            let digests = [Digest([0; 16]); 14];
+            let epoch = Epoch(1);
             let stripe_at_home = StripeRow {
                 id,
                 group,

@@ -22,10 +22,8 @@ pub fn moves_between(
     let mut moves = Vec::new();
     for (group_index, (old_group, new_group)) in old_groups.iter().zip(new_groups).enumerate() {
         for shard_index in ShardIndex::all() {
-            let (from_disk, to_disk) = (
-                old_group.slot(shard_index).disk,
-                new_group.slot(shard_index).disk,
-            );
+            let from_disk = old_group.slot(shard_index).disk;
+            let to_disk = new_group.slot(shard_index).disk;
             if from_disk != to_disk {
                 moves.push(PlannedMove {
                     group_id: PlacementGroupId(group_index as u32),

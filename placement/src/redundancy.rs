@@ -141,8 +141,10 @@ mod tests {
             lease: LeaseId(1),
             counter: 1,
         };
-        let (digests, overrides) = ([Digest([0; 16]); 14], Vec::new());
-        let (group, epoch) = (PlacementGroupId(0), Epoch(1));
+        let digests = [Digest([0; 16]); 14];
+        let overrides = Vec::new();
+        let group = PlacementGroupId(0);
+        let epoch = Epoch(1);
         StripeRow {
             id,
             group,

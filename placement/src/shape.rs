@@ -116,8 +116,9 @@ impl ClusterMap {
         max_count: usize,
         is_included: impl Fn(NodeState) -> bool,
     ) -> usize {
-        let (mut member_nodes, mut nodes_with_poisoned_disk, mut nodes_with_inactive_disk) =
-            (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+        let mut member_nodes = BTreeSet::new();
+        let mut nodes_with_poisoned_disk = BTreeSet::new();
+        let mut nodes_with_inactive_disk = BTreeSet::new();
         for disk in self.disks.values() {
             if self
                 .nodes
@@ -153,7 +154,9 @@ mod tests {
     };
 
     fn add_node(map: &mut ClusterMap, node_id: u32, disk_count: u32) {
-        let (endpoints, rack, state) = (Vec::new(), format!("r{}", node_id % 2), NodeState::Up);
+        let endpoints = Vec::new();
+        let rack = format!("r{}", node_id % 2);
+        let state = NodeState::Up;
         map.nodes.insert(
             NodeId(node_id),
             Node {

@@ -280,10 +280,8 @@ mod tests {
         {
             let mut map = ClusterMap::default();
             for disk_id in 0..3 * node_count {
-                let (node, rack) = (
-                    NodeId(disk_id % node_count),
-                    format!("r{}", disk_id % node_count % rack_count),
-                );
+                let node = NodeId(disk_id % node_count);
+                let rack = format!("r{}", disk_id % node_count % rack_count);
                 map.nodes.insert(
                     node,
                     Node {
@@ -308,8 +306,8 @@ mod tests {
             }
             let domains = FailureDomains::for_in_service_disks(&map);
             for seed in 0..50 {
-                let (mut shard_counts, mut shard_disk_indexes) =
-                    (ShardCounts::new(&domains), Vec::new());
+                let mut shard_counts = ShardCounts::new(&domains);
+                let mut shard_disk_indexes = Vec::new();
                 for step in 0..28 {
                     let random_value = hash_numbers(&[seed, step]) as usize;
                     if step % 3 == 2 {

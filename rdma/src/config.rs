@@ -75,8 +75,10 @@ impl DomainConfig {
         cluster_key: ClusterKey,
         pool_bytes: usize,
     ) -> Self {
-        let (name, encryption) = (name.to_owned(), WireEncryption::of_process());
-        let (allows_payload_encryption, tunables) = (false, Tunables::default());
+        let name = name.to_owned();
+        let encryption = WireEncryption::of_process();
+        let allows_payload_encryption = false;
+        let tunables = Tunables::default();
         Self {
             providers,
             name,

@@ -82,7 +82,8 @@ impl Domain {
         peer_endpoint: &Endpoint,
         private_data: Vec<u8>,
     ) -> Result<Connection, ConnectError> {
-        let (connection_reservation, local_end) = (self.reserve_connection()?, self.local_end());
+        let connection_reservation = self.reserve_connection()?;
+        let local_end = self.local_end();
         let link = match peer_endpoint {
             Endpoint::Shm(path) => Link::Shm(shm::connect(local_end, path, private_data).await?),
             Endpoint::Tcp(address) => {

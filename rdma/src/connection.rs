@@ -76,7 +76,8 @@ impl Connection {
             });
         }
         let link = &self.open_link.link;
-        let (adopted_memory, is_buffer_part) = (buffer.adopted_memory().cloned(), buffer.is_part());
+        let adopted_memory = buffer.adopted_memory().cloned();
+        let is_buffer_part = buffer.is_part();
         let key_allocator = link.key_allocator(adopted_memory.clone());
         let grant = grant_write(&queue_pair.grants, buffer, range, ttl, key_allocator)?;
         if !is_buffer_part {
@@ -493,7 +494,8 @@ impl Connection {
         chain: impl IntoIterator<Item = (Operation, CompletionSender), IntoIter: ExactSizeChain>,
     ) -> Result<u64, OperationError> {
         let chain = chain.into_iter();
-        let (link, send_queue) = (&self.open_link.link, &self.queue_pair().send_queue);
+        let link = &self.open_link.link;
+        let send_queue = &self.queue_pair().send_queue;
         if let Some(cipher) = self.queue_pair().payload_cipher() {
             let chain: Vec<_> = chain.collect();
             let queue_entry_count = sealed::encrypted_queue_entry_count(&chain);

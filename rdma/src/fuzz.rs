@@ -190,7 +190,10 @@ mod tests {
 
     #[test]
     fn frames_are_canonical() {
-        let (sequence, key, address, bytes) = (300, u64::MAX, 1 << 40, 1 << 20);
+        let sequence = 300;
+        let key = u64::MAX;
+        let address = 1 << 40;
+        let bytes = 1 << 20;
         let frames = [
             (
                 "write",
@@ -248,10 +251,8 @@ mod tests {
             ]
             .concat()
         };
-        let (sender_error, receiver_error) = (
-            crate::OperationError::RemoteAccess,
-            crate::OperationError::ReceiverNotReady,
-        );
+        let sender_error = crate::OperationError::RemoteAccess;
+        let receiver_error = crate::OperationError::ReceiverNotReady;
         let seeds = [
             (
                 "fragment",
@@ -291,7 +292,10 @@ mod tests {
 
     #[test]
     fn descriptors_are_canonical() {
-        let (key, address, bytes, offset) = (u64::MAX, 1 << 40, 1 << 20, 4096);
+        let key = u64::MAX;
+        let address = 1 << 40;
+        let bytes = 1 << 20;
+        let offset = 4096;
         let descriptors = [
             (
                 "write",
@@ -334,7 +338,8 @@ mod tests {
     #[test]
     fn setup_messages_round_trip() {
         let encode_setup = |kind, provider, private_data: &[u8], role| {
-            let (private_data, encryption) = (private_data.to_vec(), EncryptionOffer::PlainText);
+            let private_data = private_data.to_vec();
+            let encryption = EncryptionOffer::PlainText;
             let setup = SetupMessage {
                 kind,
                 provider,

@@ -385,8 +385,8 @@ mod tests {
             first_message[MAGIC.len()..MAGIC.len() + NONCE_BYTES].fill(nonce_byte);
             first_message
         };
-        let (initiator_message, acceptor_message) =
-            (first_message_with_nonce(1), first_message_with_nonce(2));
+        let initiator_message = first_message_with_nonce(1);
+        let acceptor_message = first_message_with_nonce(2);
         let key = ClusterKey::from_bytes(tenfour_types::native::PUBLIC_HANDSHAKE_KEY);
         let secrets = HandshakeSecrets::new(&key, &initiator_message, &acceptor_message);
         assert_documented(&[
@@ -407,8 +407,8 @@ mod tests {
             initiate_session(&mut initiator_stream, &key, b"from the left"),
             accept_session(&mut acceptor_stream, &key, &[9; HELLO_BYTES_MAX]),
         );
-        let (initiator_session, acceptor_session) =
-            (initiator_session.unwrap(), acceptor_session.unwrap());
+        let initiator_session = initiator_session.unwrap();
+        let acceptor_session = acceptor_session.unwrap();
         assert_eq!(initiator_session.peer_hello, [9; HELLO_BYTES_MAX]);
         assert_eq!(acceptor_session.peer_hello, b"from the left");
         assert_eq!(
@@ -425,11 +425,9 @@ mod tests {
             initiator_ciphers.channel_binding,
             acceptor_ciphers.channel_binding
         );
-        let (mut sealer, mut opener, mut record) = (
-            initiator_ciphers.sealer,
-            acceptor_ciphers.opener,
-            Vec::new(),
-        );
+        let mut sealer = initiator_ciphers.sealer;
+        let mut opener = acceptor_ciphers.opener;
+        let mut record = Vec::new();
         sealer.seal([&b"only for the right"[..]], usize::MAX, &mut record);
         assert!(
             record.starts_with(&[23, 3, 3]),
@@ -511,7 +509,8 @@ mod tests {
                 (current_release_ciphers.sealer, legacy_ciphers.opener),
                 (legacy_ciphers.sealer, current_release_ciphers.opener),
             ] {
-                let (mut record, mut plaintext) = (Vec::new(), [0; 4]);
+                let mut record = Vec::new();
+                let mut plaintext = [0; 4];
                 sealer.seal([&b"10-4"[..]], usize::MAX, &mut record);
                 assert!(record.starts_with(&4u32.to_le_bytes()));
                 opener
@@ -532,15 +531,11 @@ mod tests {
             [0, SUPPORTS_TLS_FLAG],
             [SUPPORTS_TLS_FLAG; 2],
         ] {
-            let (
-                (mut initiator_stream, mut relay_to_initiator),
-                (mut relay_to_acceptor, mut acceptor_stream),
-            ) = (duplex(4096), duplex(4096));
+            let (mut initiator_stream, mut relay_to_initiator) = duplex(4096);
+            let (mut relay_to_acceptor, mut acceptor_stream) = duplex(4096);
             let relay = async move {
-                let (mut initiator_bytes, mut acceptor_bytes) = (
-                    [0; FIRST_MESSAGE_HEADER_BYTES],
-                    [0; FIRST_MESSAGE_HEADER_BYTES + 32],
-                );
+                let mut initiator_bytes = [0; FIRST_MESSAGE_HEADER_BYTES];
+                let mut acceptor_bytes = [0; FIRST_MESSAGE_HEADER_BYTES + 32];
                 relay_to_initiator
                     .read_exact(&mut initiator_bytes)
                     .await
@@ -573,8 +568,8 @@ mod tests {
     #[tokio::test]
     async fn man_in_the_middle_with_the_key_causes_different_channel_bindings() {
         let key = &ClusterKey::from_bytes(tenfour_types::native::PUBLIC_HANDSHAKE_KEY);
-        let ((client_stream, relay_to_client), (relay_to_gateway, gateway_stream)) =
-            (duplex(4096), duplex(4096));
+        let (client_stream, relay_to_client) = duplex(4096);
+        let (relay_to_gateway, gateway_stream) = duplex(4096);
         let establish_binding = |mut stream: DuplexStream, is_initiator| async move {
             let session = match is_initiator {
                 true => initiate_session(&mut stream, key, b"").await,

@@ -51,7 +51,8 @@ impl Domain {
         &self,
         endpoints: &[ListenEndpoint],
     ) -> Result<Vec<Listener>, (Endpoint, ListenError)> {
-        let (mut listeners, mut unavailable_endpoints) = (Vec::<Listener>::new(), Vec::new());
+        let mut listeners = Vec::<Listener>::new();
+        let mut unavailable_endpoints = Vec::new();
         for ListenEndpoint { endpoint, required } in endpoints {
             match self.listen(endpoint).await {
                 Ok(listener) => listeners.push(listener),
@@ -105,7 +106,8 @@ impl Listener {
                 endpoint: listen_endpoint.provider(),
             });
         }
-        let (mut socket, mut last_error) = (None, io::Error::from(io::ErrorKind::AddrNotAvailable));
+        let mut socket = None;
+        let mut last_error = io::Error::from(io::ErrorKind::AddrNotAvailable);
         for endpoint in listen_endpoint
             .resolve_for_listen()
             .await
@@ -235,10 +237,8 @@ async fn accept_loop(
     mut socket: ListenSocket,
     incoming_tx: mpsc::Sender<IncomingConnection>,
 ) {
-    let (unauthenticated_peers, log_limiter) = (
-        UnauthenticatedPeers::new(PENDING_CONNECTIONS_MAX),
-        Arc::<Mutex<LogLimiter>>::default(),
-    );
+    let unauthenticated_peers = UnauthenticatedPeers::new(PENDING_CONNECTIONS_MAX);
+    let log_limiter = Arc::<Mutex<LogLimiter>>::default();
     loop {
         let accept_result = match &mut socket {
             ListenSocket::Shm(listener, _) => listener
@@ -262,11 +262,9 @@ async fn accept_loop(
                 continue;
             }
         };
-        let (domain, incoming_tx, unauthenticated_peer) = (
-            domain.clone(),
-            incoming_tx.clone(),
-            unauthenticated_peers.admit(),
-        );
+        let domain = domain.clone();
+        let incoming_tx = incoming_tx.clone();
+        let unauthenticated_peer = unauthenticated_peers.admit();
         let log_limiter = Arc::clone(&log_limiter);
         tokio::spawn(async move {
             let handshake_future = timeout(HANDSHAKE_TIMEOUT.scaled(), async {

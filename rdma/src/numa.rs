@@ -124,7 +124,8 @@ fn parse_id_list(list_text: &str) -> Vec<usize> {
         let (first, last) = range_text
             .split_once('-')
             .unwrap_or((range_text, range_text));
-        let (first, last) = (first.parse::<usize>().ok()?, last.parse::<usize>().ok()?);
+        let first = first.parse::<usize>().ok()?;
+        let last = last.parse::<usize>().ok()?;
         (last < CPU_OR_NODE_ID_MAX).then_some(first..=last)
     };
     list_text

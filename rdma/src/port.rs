@@ -136,7 +136,8 @@ impl RdmaPort {
 
 /// Returns all RDMA ports in the sysfs tree under `root_dir`.
 pub fn list_ports(root_dir: &Path) -> Vec<RdmaPort> {
-    let (devices_dir, mut ports) = (root_dir.join("sys/class/infiniband"), Vec::new());
+    let devices_dir = root_dir.join("sys/class/infiniband");
+    let mut ports = Vec::new();
     for device_name in sorted_dir_entries(&devices_dir) {
         let port_numbers = sorted_dir_entries(&devices_dir.join(&device_name).join("ports"));
         ports.extend(

@@ -94,7 +94,9 @@ impl Rails {
                     .unwrap_or_default();
             }
             addresses.sort_by_key(IpAddr::is_ipv6);
-            let (name, is_active, numa_node) = (port.name(), port.is_active, port.numa_node);
+            let name = port.name();
+            let is_active = port.is_active;
+            let numa_node = port.numa_node;
             Rail {
                 name,
                 addresses,

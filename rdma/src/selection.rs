@@ -409,8 +409,8 @@ mod tests {
             listen_endpoint_for("verbs:10.0.0.2:7001", false),
             listen_endpoint_for("tcp:10.0.0.2:7001", true),
         ];
-        let (all_providers, optional_providers) =
-            (vec![Provider::Verbs, Provider::Tcp], vec![Provider::Verbs]);
+        let all_providers = vec![Provider::Verbs, Provider::Tcp];
+        let optional_providers = vec![Provider::Verbs];
         assert_eq!(
             all_and_optional_providers(&listen_endpoints),
             (all_providers, optional_providers)

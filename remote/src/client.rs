@@ -286,7 +286,8 @@ impl Request<'_> {
         mut self,
         read_response: impl Fn(Response) -> F,
     ) -> Result<T, RemoteError> {
-        let (started_at, mut retry_count) = (Instant::now(), 0);
+        let started_at = Instant::now();
+        let mut retry_count = 0;
         loop {
             let error = match self.send_once().await {
                 Ok(response) if is_transient_status(response.status) => response.into_error().await,

@@ -265,7 +265,8 @@ impl Import {
         keys: &[ObjectKey],
         prefixes: &[String],
     ) -> Result<ImportState, ImportError> {
-        let (group_ids, bucket) = (self.metadata.index_groups(), self.bucket.id);
+        let group_ids = self.metadata.index_groups();
+        let bucket = self.bucket.id;
         let mut key_positions_by_group: BTreeMap<MetaGroupId, Vec<usize>> = BTreeMap::new();
         for (key_position, key) in keys.iter().enumerate() {
             key_positions_by_group

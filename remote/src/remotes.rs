@@ -228,10 +228,8 @@ mod tests {
 
     #[tokio::test]
     async fn secret_key_is_encrypted_and_bound_to_the_address() {
-        let (key_manager, config) = (
-            KeyManager::with_in_memory_keyring(&DataKey::random()),
-            Config::default(),
-        );
+        let key_manager = KeyManager::with_in_memory_keyring(&DataKey::random());
+        let config = Config::default();
         let endpoint = Endpoint::new("http://127.0.0.1:1", "us-east-1", "key").unwrap();
         let mut remote = Remote::new("old", endpoint, "top-secret", &key_manager, &config)
             .await

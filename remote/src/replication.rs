@@ -71,7 +71,8 @@ pub fn start(host: Arc<dyn ReplicationHost>) -> AbortOnDrop {
 async fn run_queue_workers(shared_state: &Arc<SharedReplicationState>) {
     let metadata = shared_state.host.metadata();
     let mut workers = HashMap::<(MetaGroupId, BucketId), AbortOnDrop>::new();
-    let (mut assigned_group_ids, mut assignment_expiry) = (Vec::new(), Instant::now());
+    let mut assigned_group_ids = Vec::new();
+    let mut assignment_expiry = Instant::now();
     loop {
         sleep(POLL_INTERVAL.scaled()).await;
         let config = metadata.config();
@@ -143,8 +144,8 @@ async fn buckets_with_work(
 /// Every gateway does this for all metadata groups, so the cleanup does not depend on group
 /// assignments.
 async fn run_queue_cleanup(metadata: &Metadata) {
-    let (mut previous_bucket_count, mut next_cleanup_at) =
-        (0, Instant::now() + CLEANUP_INTERVAL.scaled());
+    let mut previous_bucket_count = 0;
+    let mut next_cleanup_at = Instant::now() + CLEANUP_INTERVAL.scaled();
     loop {
         sleep(POLL_INTERVAL.scaled()).await;
         let bucket_count = metadata.config().buckets_with_document(DOCUMENT_NAME).len();

@@ -20,10 +20,8 @@ pub fn to_text(catalog: &BackupCatalog) -> String {
         None => "metadata backup: NONE yet".to_owned(),
         Some(newest_backup) => {
             let total_bytes = catalog.retained.iter().map(|backup| backup.bytes).sum();
-            let (age, retained_count) = (
-                format_age_since(newest_backup.taken_ms),
-                catalog.retained.len(),
-            );
+            let age = format_age_since(newest_backup.taken_ms);
+            let retained_count = catalog.retained.len();
             format!(
                 "metadata backup: {age} ago; {retained_count} kept, {}",
                 ByteSize(total_bytes)

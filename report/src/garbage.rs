@@ -86,8 +86,8 @@ pub fn describe_reclamation_blockers(status: &ClusterStatus) -> Vec<String> {
 }
 
 pub fn as_json(status: &ClusterStatus) -> serde_json::Value {
-    let (total, (waits_for_backup, silent_gateway_names)) =
-        (total_progress(status), reclamation_blockers(status));
+    let total = total_progress(status);
+    let (waits_for_backup, silent_gateway_names) = reclamation_blockers(status);
     json!({
         "waits_for_backup": waits_for_backup, "waits_for_gateways": silent_gateway_names,
         "rounds": total.rounds, "copies_buried": total.copies_tombstoned, "bytes_buried": total.bytes_tombstoned, "copies_open": total.copies_undecided,

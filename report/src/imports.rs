@@ -125,7 +125,8 @@ impl ImportStatus {
 
     /// Describes the problem that needs an operator's attention, if there is one.
     pub fn describe_problem(&self) -> Option<String> {
-        let (bucket, failed_key_count) = (&self.bucket, self.progress.failed_key_count);
+        let bucket = &self.bucket;
+        let failed_key_count = self.progress.failed_key_count;
         let vanished_count = self.vanished_version_count();
         match self.interruption_reason() {
             Some(reason) => Some(format!("the import into {bucket} is interrupted: {reason}")),

@@ -71,8 +71,8 @@ impl LifecycleProgress {
     /// `format_date` formats milliseconds since the Unix epoch.
     pub fn to_text(&self, format_date: impl Fn(u64) -> String) -> Option<String> {
         let scan_date = format_date(self.latest_scan_start_ms()?);
-        let (finished_group_count, total_group_count) =
-            (self.finished_group_count(), self.group_count);
+        let finished_group_count = self.finished_group_count();
+        let total_group_count = self.group_count;
         let progress_text = if finished_group_count == total_group_count {
             "done".to_owned()
         } else {

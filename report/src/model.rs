@@ -156,8 +156,8 @@ impl ClusterHealth {
             };
             group_list.push(group);
         }
-        let (misplaced_scan_timeout, full_scan_timeout) =
-            (limits.misplaced_scan_timeout, limits.full_scan_timeout);
+        let misplaced_scan_timeout = limits.misplaced_scan_timeout;
+        let full_scan_timeout = limits.full_scan_timeout;
         let mut stripe_redundancy = StripeRedundancy::scan(
             metadata,
             &health.effective_map,

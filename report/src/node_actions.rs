@@ -139,10 +139,8 @@ pub async fn drain_node(
     // the most data shards. New stripes may get fewer data shards after the drain, but stored
     // stripes keep their shape until they are rewritten.
     let widest_shape = ShapesInUse::fetch(metadata, &map).await.widest;
-    let (current_tolerance, tolerance_after_drain) = (
-        planned_node_tolerance(&map, widest_shape),
-        planned_node_tolerance(&map_after_drain, widest_shape),
-    );
+    let current_tolerance = planned_node_tolerance(&map, widest_shape);
+    let tolerance_after_drain = planned_node_tolerance(&map_after_drain, widest_shape);
     if tolerance_after_drain < current_tolerance && !force {
         return Err(needs_force_error(format!(
             "without node {node_number}, some objects would survive the loss of {} nodes instead of \
@@ -151,10 +149,8 @@ pub async fn drain_node(
             current_tolerance.unwrap_or(0)
         )));
     }
-    let (stored_bytes, capacity_bytes) = (
-        fetch_stored_bytes(metadata).await?,
-        usable_capacity_bytes(&map_after_drain),
-    );
+    let stored_bytes = fetch_stored_bytes(metadata).await?;
+    let capacity_bytes = usable_capacity_bytes(&map_after_drain);
     if stored_bytes > capacity_bytes / 100 * FILL_PERCENT_MAX && !force {
         return Err(needs_force_error(format!(
             "the other nodes would be too full: their capacity is {}, and the cluster stores {}; add a node first",

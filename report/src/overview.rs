@@ -68,8 +68,10 @@ impl Overview {
                 splitting::fetch_split_status(metadata),
                 locations::fetch_group_locations(metadata),
             );
-            let (health, feature_level, splits, group_locations) =
-                (health?, feature_level?, splits?, group_locations?);
+            let health = health?;
+            let feature_level = feature_level?;
+            let splits = splits?;
+            let group_locations = group_locations?;
             let status = &health.status;
             let remaining_moves = if depth == ScanDepth::Thorough
                 && health.unavailable_groups.is_empty()
@@ -160,7 +162,8 @@ impl Overview {
 
     /// Returns one node and its disks as JSON.
     pub fn node_json(&self, node_id: NodeId, node: &Node) -> Value {
-        let (status, map) = (&self.health.status, &self.health.status.map);
+        let status = &self.health.status;
+        let map = &self.health.status.map;
         let disks = map.disks.iter().filter(|(_, disk)| disk.node == node_id);
         json!({
             "id": node_id.0, "state": node_state_label(map, node_id), "suspected": self.health.is_suspected(node_id), "rack": node.rack,

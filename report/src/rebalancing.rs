@@ -50,8 +50,8 @@ impl RemainingMoves {
         map: &ClusterMap,
         cluster_stored_bytes: Option<u64>,
     ) -> Result<Self, ReportError> {
-        let (moving_slot_count, queued_slot_count) =
-            (map.moving_slot_count(), next_moves(map, 0).unstarted_count);
+        let moving_slot_count = map.moving_slot_count();
+        let queued_slot_count = next_moves(map, 0).unstarted_count;
         if moving_slot_count + queued_slot_count == 0 {
             return Ok(Self::default());
         }

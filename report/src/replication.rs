@@ -53,7 +53,8 @@ pub async fn fetch_by_bucket(metadata: &Metadata) -> Result<ReplicationByBucket,
             .or_default()
             .push(group_backlog);
     }
-    let (buckets, now_ms) = (config.buckets.values(), now_ms());
+    let buckets = config.buckets.values();
+    let now_ms = now_ms();
     Ok(buckets
         .filter(|bucket| replicated_bucket_ids.contains_key(&bucket.id))
         .map(|bucket| {
@@ -134,10 +135,8 @@ impl BucketReplicationStatus {
         } = self;
         let mut clauses = Vec::new();
         if pending.version_count > 0 {
-            let (size, age) = (
-                ByteSize(pending.bytes),
-                format_elapsed(self.oldest_pending_seconds),
-            );
+            let size = ByteSize(pending.bytes);
+            let age = format_elapsed(self.oldest_pending_seconds);
             clauses.push(format!(
                 "{} pending ({size}), the oldest for {age}",
                 pending.version_count

@@ -98,7 +98,8 @@ mod tests {
             "scrub: idle; every disk was fully scanned within the last 3 days; bad shards \
              since the nodes started: 0, awaiting repair: 0"
         );
-        let (bytes_read, bytes_to_read) = (50, 200);
+        let bytes_read = 50;
+        let bytes_to_read = 200;
         let busy_progress = ScrubProgress {
             disks_in_progress: 2,
             bytes_read,

@@ -68,7 +68,8 @@ impl ShapesInUse {
 
     /// Returns the line for `tenfour status`.
     pub fn to_text(&self, map: &ClusterMap) -> String {
-        let (shape, node_tolerance) = (self.current, map.intended_node_tolerance());
+        let shape = self.current;
+        let node_tolerance = map.intended_node_tolerance();
         let plural_suffix = if node_tolerance == 1 { "" } else { "s" };
         let wider_stripes_text = match self.wider_stripe_count {
             Some(0) => String::new(),

@@ -175,10 +175,8 @@ pub fn to_text(status: &ClusterStatus) -> String {
 }
 
 pub fn as_json(status: &ClusterStatus) -> Value {
-    let (usage, free_capacity) = (
-        SpaceUsage::for_cluster(status),
-        free_object_capacity(status),
-    );
+    let usage = SpaceUsage::for_cluster(status);
+    let free_capacity = free_object_capacity(status);
     json!({
         "used_bytes": usage.used_bytes, "capacity_bytes": usage.capacity_bytes,
         "object_bytes_left": free_capacity.total_bytes, "object_bytes_left_at_full_width": free_capacity.full_tolerance_bytes_left,

@@ -99,7 +99,9 @@ mod tests {
     #[test]
     fn split_is_reported_while_in_progress() {
         assert_eq!(to_text(&SplitStatus::default()), None);
-        let (parent, child, replicas_with_copy) = (MetaGroupId(2), MetaGroupId(3), [1, 3].into());
+        let parent = MetaGroupId(2);
+        let child = MetaGroupId(3);
+        let replicas_with_copy = [1, 3].into();
         let current_split = Some(Split {
             parent,
             child,

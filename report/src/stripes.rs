@@ -83,7 +83,8 @@ pub async fn count_misplaced_shards(
     disk_ids: &[DiskId],
 ) -> Result<usize, ReportError> {
     loop {
-        let (mut shard_count, groups) = (0, metadata.index_groups());
+        let mut shard_count = 0;
+        let groups = metadata.index_groups();
         for group in &groups {
             let mut cursor = None;
             while let Some(rows) = fetch_stripe_page(

@@ -91,7 +91,8 @@ impl Verdict {
         // The sort is stable, so the finding about nodes comes first among equally severe ones.
         findings.sort_by_key(|(severity, _)| std::cmp::Reverse(*severity));
         let (severity, summary) = findings.remove(0);
-        let (status, map) = (&health.status, &health.status.map);
+        let status = &health.status;
+        let map = &health.status.map;
         let disk_lines = describe_offline_disks(status)
             .into_iter()
             .map(|disk_description| format!("disk out of service: {disk_description}"));
@@ -194,8 +195,8 @@ fn check_nodes(health: &ClusterHealth) -> Finding {
             .is_some_and(|node| node.state == NodeState::Down)
     };
     let down_node_ids: Vec<NodeId> = active_node_ids.iter().copied().filter(is_down).collect();
-    let (offline_disk_count, out_node_ids) =
-        (describe_offline_disks(status).len(), nodes_marked_out(map));
+    let offline_disk_count = describe_offline_disks(status).len();
+    let out_node_ids = nodes_marked_out(map);
     let planned_tolerance = map
         .planned_tolerance(health.shapes.widest)
         .unwrap_or_default();
@@ -588,7 +589,8 @@ mod tests {
         };
         let map = Arc::make_mut(&mut status.map);
         for id in 1..=disk_count {
-            let (node, disk) = (NodeId((id - 1) % node_count + 1), DiskId(id));
+            let node = NodeId((id - 1) % node_count + 1);
+            let disk = DiskId(id);
             map.nodes.insert(
                 node,
                 Node {
@@ -808,8 +810,8 @@ mod tests {
                 ..status.clone()
             })
         };
-        let (lost_disk_health, replaced_disk_health) =
-            (health_with_disk_dir("/mnt/1"), health_with_disk_dir(""));
+        let lost_disk_health = health_with_disk_dir("/mnt/1");
+        let replaced_disk_health = health_with_disk_dir("");
         assert_eq!(
             (
                 Verdict::new(&lost_disk_health).worst_severity,

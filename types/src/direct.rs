@@ -188,7 +188,8 @@ mod tests {
         assert!(ticket.is_valid(&[1; 32], 99));
         assert!(!ticket.is_valid(&[1; 32], 100));
         assert!(!ticket.is_valid(&[2; 32], 99));
-        let (session, expires_s) = (8, 101);
+        let session = 8;
+        let expires_s = 101;
         assert!(!DirectReadTicket { session, ..ticket }.is_valid(&[1; 32], 99));
         assert!(
             !DirectReadTicket {

@@ -48,7 +48,8 @@ pub fn native(bytes: &[u8]) -> bool {
 fn fuzz_frame(bytes: &[u8]) -> bool {
     const KEYS: [[u8; 32]; 2] = [[3; 32], [4; 32]];
     let [key, other_key] = KEYS;
-    let (mut signer, mut verifier) = (FrameSigner::new(key), FrameVerifier::new(key));
+    let mut signer = FrameSigner::new(key);
+    let mut verifier = FrameVerifier::new(key);
     signer.advance_sequence();
     assert!(
         verifier.open(&sign_frame(&signer, bytes)).is_err(),
@@ -230,7 +231,8 @@ mod tests {
             will_store: false,
             ..hello.clone()
         };
-        let (request_id, shards) = (4, vec![sample_shard(0), sample_shard(13)]);
+        let request_id = 4;
+        let shards = vec![sample_shard(0), sample_shard(13)];
         let fetch = ToNode::Fetch {
             request_id,
             shard: sample_shard(2),
@@ -246,7 +248,9 @@ mod tests {
             bytes: 64,
             destination: remote_buffer,
         };
-        let (epoch, offset, bytes) = (Epoch(9), 0, 64);
+        let epoch = Epoch(9);
+        let offset = 0;
+        let bytes = 64;
         let fetch_unverified = ToNode::FetchUnverified {
             epoch,
             request_id,
@@ -267,7 +271,8 @@ mod tests {
                 disk: DiskId(7),
             }],
         };
-        let (row, index) = (Box::new(row), ShardIndex::new(2).unwrap());
+        let row = Box::new(row);
+        let index = ShardIndex::new(2).unwrap();
         let reconstruct_request = ToNode::Reconstruct {
             request_id,
             stripe_row: row,
@@ -422,7 +427,9 @@ mod tests {
             precondition: Precondition::Absent,
             content,
         };
-        let (access_key, region, login_proof) = ("AK".to_owned(), "us-east-1".to_owned(), [5; 32]);
+        let access_key = "AK".to_owned();
+        let region = "us-east-1".to_owned();
+        let login_proof = [5; 32];
         let login = Login {
             access_key,
             date: "20261123".into(),
@@ -623,7 +630,8 @@ mod tests {
     fn rdma_tokens_round_trip() {
         use crate::rdma_token::control::{HeaderList, TransferDirection};
         use crate::rdma_token::{DcDescriptor, Psn, QueuePairToken, RcToken, SessionId};
-        let (session, psn) = (SessionId([0xab; 16]), Psn::new(0xa1_b2c3));
+        let session = SessionId([0xab; 16]);
+        let psn = Psn::new(0xa1_b2c3);
         let mut gid = [0; 16];
         gid[10..].copy_from_slice(&[0xff, 0xff, 10, 0, 0, 7]);
         let queue_pair_token = QueuePairToken::new(0x3344, gid, 1, 0);
@@ -633,7 +641,9 @@ mod tests {
             bytes: 4096,
             ..queue_pair_token
         };
-        let (address, bytes, key) = (0x7f12_a400_0000, 1 << 20, 77);
+        let address = 0x7f12_a400_0000;
+        let bytes = 1 << 20;
+        let key = 77;
         let dc_descriptor = DcDescriptor {
             address,
             bytes,
@@ -659,11 +669,9 @@ mod tests {
                 .map(|(name, value)| format!("{name}: {value}\n"));
             lines.collect::<String>().into_bytes()
         };
-        let (cookie, direction, object_path) = (
-            0xdead_beef,
-            TransferDirection::Put,
-            "/bucket/a%20key".to_owned(),
-        );
+        let cookie = 0xdead_beef;
+        let direction = TransferDirection::Put;
+        let object_path = "/bucket/a%20key".to_owned();
         let prepare_request = PrepareRequest {
             queue_pair: queue_pair_token,
             psn,

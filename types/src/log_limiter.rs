@@ -62,7 +62,8 @@ mod tests {
 
     #[test]
     fn line_is_logged_immediately_then_once_a_minute() {
-        let (mut limiter, started_at) = (LogLimiter::default(), Instant::now());
+        let mut limiter = LogLimiter::default();
+        let started_at = Instant::now();
         // Try to log the line twenty times a second for three minutes.
         let occurrence_times = (0..3_600u64).map(|i| started_at + Duration::from_millis(50 * i));
         let suppressed_counts: Vec<u64> = occurrence_times
@@ -78,7 +79,8 @@ mod tests {
 
     #[test]
     fn distinct_lines_are_also_limited() {
-        let (mut limiter, started_at) = (LogLimiter::default(), Instant::now());
+        let mut limiter = LogLimiter::default();
+        let started_at = Instant::now();
         let logged_count = (0..10_000)
             .filter(|line_number| {
                 limiter

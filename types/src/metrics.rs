@@ -74,7 +74,8 @@ impl HistogramSnapshot {
     /// p99, pass 0.99. The result is at most the highest bucket bound.
     pub fn quantile_seconds(&self, quantile: f64) -> Option<f64> {
         let target_rank = self.count() as f64 * quantile;
-        let (mut cumulative_count, mut lower_bound) = (0.0, 0);
+        let mut cumulative_count = 0.0;
+        let mut lower_bound = 0;
         for (count, upper_bound) in self.counts.iter().zip(BUCKET_BOUNDS_MICROS) {
             let samples_in_bucket = *count as f64;
             if samples_in_bucket > 0.0 && cumulative_count + samples_in_bucket >= target_rank {
@@ -182,10 +183,8 @@ mod tests {
         }
         histogram.record(Duration::from_millis(400));
         let snapshot = histogram.snapshot();
-        let (p50, p999) = (
-            snapshot.quantile_seconds(0.5).unwrap(),
-            snapshot.quantile_seconds(0.999).unwrap(),
-        );
+        let p50 = snapshot.quantile_seconds(0.5).unwrap();
+        let p999 = snapshot.quantile_seconds(0.999).unwrap();
         assert!(
             p50 > 0.001 && p50 < 0.0025 && p999 > 0.25 && p999 <= 0.5,
             "{p50} {p999}"
@@ -203,7 +202,8 @@ mod tests {
 
     #[test]
     fn snapshot_delta_handles_process_restart() {
-        let (before_restart, after_restart) = (Histogram::default(), Histogram::default());
+        let before_restart = Histogram::default();
+        let after_restart = Histogram::default();
         (0..5).for_each(|_| before_restart.record(Duration::from_secs(1)));
         after_restart.record(Duration::from_secs(2));
         assert_eq!(

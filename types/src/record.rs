@@ -252,7 +252,8 @@ impl RecordStamp {
             let magic: [u8; 4] = fields.take()?;
             let version = fields.u16()?;
             fields.u16()?;
-            let (segment_generation, sequence_number) = (fields.u64()?, fields.u64()?);
+            let segment_generation = fields.u64()?;
+            let sequence_number = fields.u64()?;
             let stamp = Self {
                 segment_generation,
                 sequence_number,

@@ -112,7 +112,8 @@ fn rebalance_child<K, V>(slots: &mut Vec<Slot<K, V>>, child_index: usize) {
         }
         _ => child_index..child_index + 1,
     };
-    let (first_child_index, mut merged_slots) = (children_to_repack.start, Vec::new());
+    let first_child_index = children_to_repack.start;
+    let mut merged_slots = Vec::new();
     for slot in slots.drain(children_to_repack) {
         if let Content::Node(node) = slot.content {
             merged_slots.extend(Arc::unwrap_or_clone(node));
@@ -326,7 +327,8 @@ impl<K: Ord, V> SharedMap<K, V> {
     where
         V: PartialEq,
     {
-        let (mut left, mut right) = (self.iter(), other.iter());
+        let mut left = self.iter();
+        let mut right = other.iter();
         std::iter::from_fn(move || {
             loop {
                 let (left_slot, right_slot) = match (left.peek_slot(), right.peek_slot()) {
@@ -363,15 +365,11 @@ impl<K: Ord, V> SharedMap<K, V> {
                 if holds_child_node(left_slot) || holds_child_node(right_slot) {
                     continue;
                 }
-                let (left_entry, right_entry) = (
-                    left_slot.and_then(|_| left.next()),
-                    right_slot.and_then(|_| right.next()),
-                );
+                let left_entry = left_slot.and_then(|_| left.next());
+                let right_entry = right_slot.and_then(|_| right.next());
                 let (key, _) = left_entry.or(right_entry)?;
-                let (left_value, right_value) = (
-                    left_entry.map(|(_, value)| value),
-                    right_entry.map(|(_, value)| value),
-                );
+                let left_value = left_entry.map(|(_, value)| value);
+                let right_value = right_entry.map(|(_, value)| value);
                 if left_value != right_value {
                     return Some((key, left_value, right_value));
                 }

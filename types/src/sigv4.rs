@@ -137,10 +137,8 @@ impl Signer<'_> {
         } = *self;
         let date = timestamp.get(..8).unwrap_or_default();
         let scope_parts = [date, region, service, "aws4_request"];
-        let (signing_key, scope) = (
-            SigningKey::from_scope_parts(secret_key, scope_parts.into_iter()),
-            scope_parts.join("/"),
-        );
+        let signing_key = SigningKey::from_scope_parts(secret_key, scope_parts.into_iter());
+        let scope = scope_parts.join("/");
         let signature = signing_key.sign(request.string_to_sign(timestamp, &scope).as_bytes());
         format!(
             "{ALGORITHM} Credential={access_key}/{scope}, SignedHeaders={}, Signature={}",

@@ -161,10 +161,8 @@ mod tests {
             retention: Some(Retention { mode, until_ms: 10 }),
             ..Attributes::default()
         };
-        let (governance_locked, compliance_locked) = (
-            attributes_with_retention(RetentionMode::Governance),
-            attributes_with_retention(RetentionMode::Compliance),
-        );
+        let governance_locked = attributes_with_retention(RetentionMode::Governance);
+        let compliance_locked = attributes_with_retention(RetentionMode::Compliance);
         assert_eq!(
             [9, 10].map(|now| governance_locked.is_deletable(now, false)),
             [false, true]

@@ -38,12 +38,11 @@ impl CrateImports {
         }
         let (code, _) = split_code_and_comments(source);
         let code = without_unit_tests(&code);
-        let (imported_paths, reexports) = (
-            self.imports_by_module
-                .entry(module_path.clone())
-                .or_default(),
-            self.reexports_by_module.entry(module_path).or_default(),
-        );
+        let imported_paths = self
+            .imports_by_module
+            .entry(module_path.clone())
+            .or_default();
+        let reexports = self.reexports_by_module.entry(module_path).or_default();
         let mut code_without_uses = String::new();
         for statement in code.split_inclusive(';') {
             let Some(use_offset) = find_use_keyword(statement) else {
@@ -169,7 +168,8 @@ fn is_reachable(
     start_module: &str,
     end_module: &str,
 ) -> bool {
-    let (mut visited_modules, mut pending_modules) = (BTreeSet::new(), vec![start_module]);
+    let mut visited_modules = BTreeSet::new();
+    let mut pending_modules = vec![start_module];
     while let Some(module) = pending_modules.pop() {
         if module == end_module {
             return true;
@@ -227,7 +227,8 @@ fn flatten_use_tree(tree: &str) -> Vec<(Vec<String>, String)> {
     let braced_items = braced_items
         .rsplit_once('}')
         .map_or(braced_items, |(braced_items, _)| braced_items);
-    let (mut depth, mut subtrees) = (0, vec![String::new()]);
+    let mut depth = 0;
+    let mut subtrees = vec![String::new()];
     for ch in braced_items.chars() {
         match ch {
             '{' => depth += 1,

@@ -59,7 +59,8 @@ pub fn read_workspace_files(wanted_extension: &str) -> Vec<(String, String)> {
 /// Splits Rust source into `(code, comments)`. In the code, comments are removed and each string or
 /// character literal is replaced by `""`.
 pub fn split_code_and_comments(text: &str) -> (String, String) {
-    let (mut code, mut comments) = (String::new(), String::new());
+    let mut code = String::new();
+    let mut comments = String::new();
     let mut remaining_text = text;
     while let Some(ch) = remaining_text.chars().next() {
         let (token_len, is_comment) = if remaining_text.starts_with("//") {
@@ -122,7 +123,8 @@ fn literal_len(text: &str, preceding_code: &str) -> Option<usize> {
     }
     // `'x'` and `'\t'` are character literals, but `'name` is a lifetime.
     let mut chars = text.strip_prefix('\'')?.chars();
-    let (first_char, second_char) = (chars.next()?, chars.next()?);
+    let first_char = chars.next()?;
+    let second_char = chars.next()?;
     (first_char == '\\' || second_char == '\'').then(|| quoted_literal_len(text, '\''))
 }
 

@@ -163,10 +163,8 @@ fn persisted_user_keeps_its_name_when_a_new_key_has_the_same_display_name() {
     store.compute_and_apply(|directory| directory.persist_user("ann"));
     store.keys.insert("B".to_owned(), ("ann".to_owned(), true));
     let directory = store.load_directory();
-    let (original_identity, colliding_identity) = (
-        directory.identity_for_key("A").unwrap(),
-        directory.identity_for_key("B").unwrap(),
-    );
+    let original_identity = directory.identity_for_key("A").unwrap();
+    let colliding_identity = directory.identity_for_key("B").unwrap();
     assert_eq!(
         original_identity.principal.arn,
         "arn:aws:iam::000000000000:user/ann"
@@ -453,11 +451,9 @@ fn federated_user_is_limited_by_issuer_and_session_policies() {
     });
     let directory = store.load_directory();
     let session_identity = |issuer_access_key: &str, session_policies: &[&str]| {
-        let (access_key, secret_digest, federated_user_name) = (
-            issuer_access_key.to_owned(),
-            String::new(),
-            "page".to_owned(),
-        );
+        let access_key = issuer_access_key.to_owned();
+        let secret_digest = String::new();
+        let federated_user_name = "page".to_owned();
         let session = Session {
             access_key: format!("ASIA{access_key}{}", session_policies.len()),
             subject: SessionSubject::Federated {

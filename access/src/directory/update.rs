@@ -151,7 +151,8 @@ impl Directory {
         mut pending_keys: Vec<&'a str>,
         mut pending_names: Vec<String>,
     ) -> BTreeSet<String> {
-        let (mut affected_keys, mut visited_names) = (BTreeSet::new(), BTreeSet::new());
+        let mut affected_keys = BTreeSet::new();
+        let mut visited_names = BTreeSet::new();
         loop {
             if let Some(access_key) = pending_keys.pop() {
                 if affected_keys.insert(access_key.to_owned()) {
@@ -283,8 +284,8 @@ mod tests {
                     .map(|identity| identity.principal.arn.clone()),
             )
         });
-        let (user_documents, root_keys): (Vec<_>, Vec<_>) =
-            (directory.users().collect(), directory.root_keys().collect());
+        let user_documents: Vec<_> = directory.users().collect();
+        let root_keys: Vec<_> = directory.root_keys().collect();
         format!(
             "{users_and_arns:?} {user_documents:?} {root_keys:?} {:?} {:?}",
             directory.policy_usage_counts(POLICY_ARN),
@@ -306,10 +307,8 @@ mod tests {
     }
 
     fn user_or_role_document(name: &str, key_index: usize, content_selector: usize) -> String {
-        let (keys, attached_arns) = (
-            BTreeMap::from([(USER_AND_KEY_NAMES[key_index], 1)]),
-            [POLICY_ARN],
-        );
+        let keys = BTreeMap::from([(USER_AND_KEY_NAMES[key_index], 1)]);
+        let attached_arns = [POLICY_ARN];
         match content_selector {
             1 => "unparsable".to_owned(),
             2 => json!({ "entity": { "name": name }, "boundary": POLICY_ARN, "groups": ["g"] }).to_string(),

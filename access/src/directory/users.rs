@@ -100,7 +100,8 @@ impl Directory {
         credential: Credential<'_>,
         now_s: u64,
     ) -> Result<DirectoryChanges, IamError> {
-        let (name, access_key) = (credential.display_name, credential.access_key);
+        let name = credential.display_name;
+        let access_key = credential.access_key;
         let directory_with_key = self.with_updates(
             [(access_key, Some(credential))].into_iter(),
             std::iter::empty(),

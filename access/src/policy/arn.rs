@@ -130,7 +130,9 @@ fn invalid_arn_format_error(text: &str) -> ParseError {
 
 /// Splits at the first five colons that are outside policy variables.
 fn split_arn(text: &str, supports_variables: bool) -> Vec<&str> {
-    let (mut parts, mut part_start, mut is_in_variable) = (Vec::new(), 0, false);
+    let mut parts = Vec::new();
+    let mut part_start = 0;
+    let mut is_in_variable = false;
     for (index, byte) in text.bytes().enumerate() {
         match byte {
             b'{' if supports_variables && text[..index].ends_with('$') => is_in_variable = true,

@@ -97,10 +97,8 @@ mod tests {
 
     #[test]
     fn intersection_is_subset_of_both() {
-        let (left, right) = (
-            BigramFilter::from_text("data/home"),
-            BigramFilter::from_text("home/data"),
-        );
+        let left = BigramFilter::from_text("data/home");
+        let right = BigramFilter::from_text("home/data");
         let intersection = left.intersection(right);
         assert!(
             intersection.is_subset_of(&left)

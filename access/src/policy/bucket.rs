@@ -138,10 +138,8 @@ pub(super) fn check_statement(statement: &Statement, bucket_name: &str) -> Resul
         is_negated,
     } = &statement.actions;
     for action_pattern in action_patterns {
-        let (is_object_action, is_bucket_action) = (
-            matches_any_s3_action(action_pattern, &OBJECT_ACTIONS),
-            matches_any_s3_action(action_pattern, &BUCKET_ACTIONS),
-        );
+        let is_object_action = matches_any_s3_action(action_pattern, &OBJECT_ACTIONS);
+        let is_bucket_action = matches_any_s3_action(action_pattern, &BUCKET_ACTIONS);
         if !is_object_action && !is_bucket_action {
             return Err(ParseError::new("Policy has invalid action"));
         }

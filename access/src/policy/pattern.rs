@@ -119,7 +119,8 @@ impl Pattern {
 
     /// Matches an action name. Action patterns are in lower case and have no variables.
     pub(super) fn matches_action(&self, action: &str) -> bool {
-        let (principal, context) = (Principal::anonymous(), ConditionContext::default());
+        let principal = Principal::anonymous();
+        let context = ConditionContext::default();
         let request = Request {
             principal: &principal,
             action: "",
@@ -162,7 +163,9 @@ fn resolve_token<'a>(token: &'a Token, request: &Request<'a>) -> Option<&'a str>
 }
 
 fn tokenize(text: &str, syntax: PatternSyntax) -> Result<Vec<Token>, ParseError> {
-    let (mut parsed_tokens, mut literal, mut rest) = (Vec::new(), String::new(), text);
+    let mut parsed_tokens = Vec::new();
+    let mut literal = String::new();
+    let mut rest = text;
     let mut wildcard_and_variable_count = 0;
     while let Some(character) = rest.chars().next() {
         let after_character = &rest[character.len_utf8()..];
@@ -254,7 +257,8 @@ fn match_tokens(tokens: &[Token], text: &str, request: &Request<'_>) -> bool {
     {
         return false;
     }
-    let (mut tokens, mut text) = (tokens, text);
+    let mut tokens = tokens;
+    let mut text = text;
     // Where to resume after a mismatch: the tokens that follow the most recent `*`, and the text
     // position at which they were last tried.
     let mut backtrack_point: Option<(&[Token], &str)> = None;

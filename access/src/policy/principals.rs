@@ -99,7 +99,8 @@ impl PolicyPrincipal {
     fn from_arn(arn: &str) -> Option<Self> {
         let mut parts = arn.splitn(6, ':');
         let leading_parts = [(); 4].map(|()| parts.next());
-        let (account_id, resource) = (parts.next()?, parts.next()?);
+        let account_id = parts.next()?;
+        let resource = parts.next()?;
         let [
             Some("arn"),
             Some("aws" | "aws-cn" | "aws-us-gov"),

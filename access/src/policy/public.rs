@@ -48,7 +48,8 @@ fn makes_statement_non_public(condition: &Condition) -> bool {
     // A condition does not restrict access if an anonymous request satisfies it. That can happen,
     // because even anonymous requests have values for some keys. For example, their `aws:userid` is
     // `anonymous`.
-    let (principal, context) = (Principal::anonymous(), ConditionContext::default());
+    let principal = Principal::anonymous();
+    let context = ConditionContext::default();
     let anonymous_request = Request {
         principal: &principal,
         action: "",

@@ -90,7 +90,8 @@ fn parse_time_of_day(text: &str) -> Option<i128> {
 
 fn parse_hh_mm_as_minutes(text: &str) -> Option<i128> {
     let (hours, minutes) = text.split_once(':')?;
-    let (hours, minutes) = (parse_digits(hours, 2)?, parse_digits(minutes, 2)?);
+    let hours = parse_digits(hours, 2)?;
+    let minutes = parse_digits(minutes, 2)?;
     (hours < 24 && minutes < 60).then_some(i128::from(hours * 60 + minutes))
 }
 

@@ -144,10 +144,8 @@ fn oidc_provider_name_may_have_trailing_slash() {
                 "Condition": {{"StringNotEquals": {{"id.example{trailing_slash}:sub": "mallory"}}}}}}"#
         );
         let may_assume = |subject| {
-            let (principal, claims) = (
-                Principal::web_identity(provider_arn, subject),
-                context(&[("id.example:sub", subject)]),
-            );
+            let principal = Principal::web_identity(provider_arn, subject);
+            let claims = context(&[("id.example:sub", subject)]);
             let scenario = Scenario {
                 resource_policy: &trust_policy,
                 ..Scenario::default()

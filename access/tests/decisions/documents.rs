@@ -231,8 +231,8 @@ fn invalid_bucket_policies_are_rejected() {
             r#"{{"Effect": "Allow", {principal_element} "Action": "s3:GetObject", "Resource": {resource_json}}}"#
         ))
     };
-    let (wildcard_principal, object_resource) =
-        (r#""Principal": "*","#, r#""arn:aws:s3:::data/*""#);
+    let wildcard_principal = r#""Principal": "*","#;
+    let object_resource = r#""arn:aws:s3:::data/*""#;
     let cases = [
         (
             build_policy_json("", object_resource),

@@ -23,11 +23,9 @@ fn bucket_allow_statement(principal_json: &str) -> String {
 /// <https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_evaluation-logic.html>.
 #[test]
 fn explicit_deny_always_wins() {
-    let (alice, public_allow_statement, no_policies) = (
-        user("alice"),
-        bucket_allow_statement(r#""*""#),
-        Scenario::default(),
-    );
+    let alice = user("alice");
+    let public_allow_statement = bucket_allow_statement(r#""*""#);
+    let no_policies = Scenario::default();
     let denying_bucket_policy = format!(
         "{public_allow_statement}, {}",
         bucket_statement("Deny", r#""Principal": "*""#)
@@ -224,12 +222,10 @@ fn boundaries_and_session_policies_restrict_access() {
 /// policy evaluation logic.
 #[test]
 fn bucket_policy_applies_to_named_principals() {
-    let (alice, bob, role_session, anonymous) = (
-        user("alice"),
-        user("bob"),
-        role_session_principal(),
-        Principal::anonymous(),
-    );
+    let alice = user("alice");
+    let bob = user("bob");
+    let role_session = role_session_principal();
+    let anonymous = Principal::anonymous();
     let account_id = "000000000000";
     // Each case has a `Principal` value, followed by the expected decisions for alice, bob, the
     // role session and an anonymous requester.

@@ -88,11 +88,9 @@ fn principal_arn_must_match_exactly() {
 
 #[test]
 fn bound_policy_follows_renamed_user_but_not_recreated_user() {
-    let (original_directory, renamed_directory, recreated_directory) = (
-        directory_with_user("Alice", "/", "1"),
-        directory_with_user("Carol", "/hr/", "1"),
-        directory_with_user("Alice", "/", "2"),
-    );
+    let original_directory = directory_with_user("Alice", "/", "1");
+    let renamed_directory = directory_with_user("Carol", "/hr/", "1");
+    let recreated_directory = directory_with_user("Alice", "/", "2");
     let policy_json = deny_policy_for_arn(&format!("{IAM_ARN_PREFIX}:user/Alice"));
     let policy = Policy::parse_resource(&policy_json).unwrap();
     let principal_ids = original_directory.bind_principals(&policy).unwrap();

@@ -101,10 +101,8 @@ impl Scenario<'_> {
             .iter()
             .filter_map(|text| parse_named_policy("session", text))
             .collect();
-        let (boundary_policy, resource_policy) = (
-            parse_named_policy("boundary", self.boundary_policy),
-            parse_named_policy("resource", self.resource_policy),
-        );
+        let boundary_policy = parse_named_policy("boundary", self.boundary_policy);
+        let resource_policy = parse_named_policy("resource", self.resource_policy);
         let applicable_policies = ApplicablePolicies {
             identity_policies: &identity_policies,
             permissions_boundary: boundary_policy.as_deref(),

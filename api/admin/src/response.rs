@@ -109,7 +109,8 @@ impl ApiError {
 
 impl From<Rejection> for ApiError {
     fn from(rejection: Rejection) -> Self {
-        let (code, message) = (rejection.code().to_owned(), rejection.message().to_owned());
+        let code = rejection.code().to_owned();
+        let message = rejection.message().to_owned();
         let status = to_s3_error(rejection)
             .status_code()
             .map_or(400, |status| status.as_u16());

@@ -195,10 +195,8 @@ fn parse_query_signature(query: &Query) -> Result<SignatureParams, ApiError> {
         incomplete_signature_error("X-Amz-Expires must be a number of seconds, at most one week.")
     })?;
     let expires_in = Some(Duration::seconds(i64::from(expires_s)));
-    let (credential, signature_hex) = (
-        required_parameter("X-Amz-Credential")?,
-        required_parameter("X-Amz-Signature")?,
-    );
+    let credential = required_parameter("X-Amz-Credential")?;
+    let signature_hex = required_parameter("X-Amz-Signature")?;
     SignatureParams::new(
         credential,
         required_parameter("X-Amz-SignedHeaders")?,
@@ -257,10 +255,8 @@ impl SignatureParams {
 
 fn check_credential_scope(params: &SignatureParams, service_name: &str) -> Result<(), ApiError> {
     let mut scope_parts = params.credential_scope.split('/');
-    let (date, scoped_service) = (
-        scope_parts.next().unwrap_or_default(),
-        scope_parts.nth(1).unwrap_or_default(),
-    );
+    let date = scope_parts.next().unwrap_or_default();
+    let scoped_service = scope_parts.nth(1).unwrap_or_default();
     let mismatch_error = |message: String| ApiError::new("SignatureDoesNotMatch", 403, message);
     if scoped_service != service_name {
         return Err(mismatch_error(format!(

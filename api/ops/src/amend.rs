@@ -93,7 +93,8 @@ async fn commit_attribute_change(
         };
         let notification =
             event_kind.and_then(|kind| bucket.notification_for_change(kind, key, now_ms()));
-        let (key, change) = (key.clone(), change.clone());
+        let key = key.clone();
+        let change = change.clone();
         IndexCommand::ChangeAttributes {
             bucket: bucket.id,
             key,

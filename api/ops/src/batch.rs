@@ -116,7 +116,8 @@ pub async fn open_many(
             .collect(),
     });
     let mut lookup_results = open_results.into_iter();
-    let (mut results, mut deferred_opens) = (Vec::with_capacity(requested_reads.len()), Vec::new());
+    let mut results = Vec::with_capacity(requested_reads.len());
+    let mut deferred_opens = Vec::new();
     for (read_index, requested_read) in requested_reads.iter().enumerate() {
         let read = match requested_read {
             Ok(read) => read,

@@ -334,7 +334,8 @@ mod tests {
     }
 
     async fn read_to_end(relay_source: &mut RelaySource) -> Result<Vec<u8>, SourceError> {
-        let (mut data, mut buffer) = (Vec::new(), [0; 3]);
+        let mut data = Vec::new();
+        let mut buffer = [0; 3];
         loop {
             match relay_source.read(&mut buffer).await? {
                 0 => {

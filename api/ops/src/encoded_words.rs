@@ -22,8 +22,9 @@ pub fn decode(value: &str) -> Cow<'_, str> {
     if !value.contains("=?") {
         return Cow::Borrowed(value);
     }
-    let (mut decoded_text, mut rest, mut follows_encoded_word) =
-        (String::with_capacity(value.len()), value, false);
+    let mut decoded_text = String::with_capacity(value.len());
+    let mut rest = value;
+    let mut follows_encoded_word = false;
     while !rest.is_empty() {
         let (whitespace, after_whitespace) = split_at_first(rest, |ch| !is_space_or_tab(ch));
         let (token, after_token) = split_at_first(after_whitespace, is_space_or_tab);
@@ -53,7 +54,9 @@ fn split_at_first(text: &str, predicate: impl Fn(char) -> bool) -> (&str, &str) 
 /// them.
 fn decode_word(token: &str) -> Option<String> {
     let mut fields = token.strip_prefix("=?")?.strip_suffix("?=")?.splitn(3, '?');
-    let (charset, encoding, encoded_text) = (fields.next()?, fields.next()?, fields.next()?);
+    let charset = fields.next()?;
+    let encoding = fields.next()?;
+    let encoded_text = fields.next()?;
     let bytes = match encoding {
         "B" | "b" => STANDARD.decode(encoded_text).ok()?,
         "Q" | "q" => decode_q_encoding(encoded_text)?,

@@ -169,7 +169,8 @@ fn explain_non_s3_action(
         session_policies: &identity.session_policies,
         ..ApplicablePolicies::default()
     };
-    let (action, resource) = (query.action.as_str(), query.resource_arn.as_str());
+    let action = query.action.as_str();
+    let resource = query.resource_arn.as_str();
     let principal = &identity.principal;
     let decision = authorize_request(
         &policies,
@@ -259,10 +260,8 @@ mod tests {
 
     #[test]
     fn action_names_are_interned_and_bounded() {
-        let (first, second) = (
-            intern_action("s3:GetObject").unwrap(),
-            intern_action("s3:GetObject").unwrap(),
-        );
+        let first = intern_action("s3:GetObject").unwrap();
+        let second = intern_action("s3:GetObject").unwrap();
         assert!(std::ptr::eq(first, second));
         assert_eq!(intern_action(&"x".repeat(ACTION_BYTES_MAX + 1)), None);
     }

@@ -106,7 +106,8 @@ impl KeyUsageRecorder {
             }
             next_write_times.insert(requester.access_key.clone(), now + RECORD_UPDATE_INTERVAL);
         }
-        let (recorder, access_key) = (self.clone(), requester.access_key.clone());
+        let recorder = self.clone();
+        let access_key = requester.access_key.clone();
         tokio::spawn(async move { recorder.write_usage_record(access_key, service).await });
     }
 
@@ -130,7 +131,9 @@ impl KeyUsageRecorder {
                 headers: Headers(headers.into()),
                 body: Body::Extents(Vec::new()),
             };
-            let (bucket, key, precondition) = (bucket.id, object_key.clone(), Precondition::None);
+            let bucket = bucket.id;
+            let key = object_key.clone();
+            let precondition = Precondition::None;
             IndexCommand::PutObject {
                 bucket,
                 key,

@@ -111,10 +111,8 @@ impl SlowClientGuard {
 
     /// Whether there is a shortage, and this body is too slow or has been idle for too long.
     fn should_evict(&self, idle_time: Duration) -> bool {
-        let (total_wait_time, grace_period) = (
-            self.window_wait_time + idle_time,
-            SHORTAGE_GRACE_PERIOD.scaled(),
-        );
+        let total_wait_time = self.window_wait_time + idle_time;
+        let grace_period = SHORTAGE_GRACE_PERIOD.scaled();
         self.shortage_signal
             .as_ref()
             .is_some_and(ShortageSignal::is_active)

@@ -143,7 +143,8 @@ impl PinnedVersion {
 
     /// Looks up the version's tags and ACL again, and updates the cached attributes.
     pub async fn refresh_attributes(&self, backend: &dyn Backend) -> Result<(), ReadError> {
-        let (authorizer, started_at) = (LookupAuthorizer(&self.access_request), Instant::now());
+        let authorizer = LookupAuthorizer(&self.access_request);
+        let started_at = Instant::now();
         let version = Some(self.version_id.map_or(VersionRef::Null, VersionRef::Id));
         let lookup_future = backend.get(&authorizer, &self.key, version, ReadRange::Head);
         match lookup_future.await {
@@ -162,7 +163,8 @@ impl PinnedVersion {
     /// Whether `object` is the pinned version. Does not compare `manifest.version`, because that
     /// changes when an existing version is rewritten in encrypted form.
     fn is_same_version(&self, object: &OpenObject) -> bool {
-        let (pinned_manifest, other_manifest) = (&self.manifest, &object.manifest);
+        let pinned_manifest = &self.manifest;
+        let other_manifest = &object.manifest;
         (pinned_manifest.etag, pinned_manifest.modified_ms)
             == (other_manifest.etag, other_manifest.modified_ms)
             && self.attributes.lock().id == object.attributes.id
@@ -268,7 +270,8 @@ pub async fn refresh_attributes_in_batches(
     }
     let mut versions_needing_own_lookup: Vec<&PinnedVersion> = Vec::new();
     for batch in batches {
-        let (authorizer, started_at) = (LookupAuthorizer(&batch[0].access_request), Instant::now());
+        let authorizer = LookupAuthorizer(&batch[0].access_request);
+        let started_at = Instant::now();
         let mut keys_and_ranges = Vec::with_capacity(batch.len());
         for version in batch {
             keys_and_ranges.push((&version.key, ReadRange::Head));

@@ -385,7 +385,8 @@ pub async fn list_parts(
     limit: u32,
 ) -> Result<PartPage, OpError> {
     let build_query = |bucket: &AuthorizedBucket| {
-        let (bucket, key) = (bucket.id, key.clone());
+        let bucket = bucket.id;
+        let key = key.clone();
         IndexQuery::ObjectParts {
             bucket,
             key,

@@ -36,7 +36,8 @@ pub struct Rejection {
 impl Rejection {
     /// Creates an error with S3's standard HTTP status for `code`.
     pub fn new(code: impl Into<Cow<'static, str>>, message: impl Into<Cow<'static, str>>) -> Self {
-        let (code, mut message) = (code.into(), message.into());
+        let code = code.into();
+        let mut message = message.into();
         // The message may quote text from the request. Escape any characters that would make the
         // XML response unparsable.
         if message.contains(|character| matches!(character, '\0'..='\x08' | '\x0b' | '\x0c' | '\x0e'..='\x1f' | '\u{fffe}' | '\u{ffff}')) {

@@ -494,7 +494,8 @@ impl Requester {
 
 /// Returns a context with the condition keys that every S3 request has.
 fn base_context() -> ConditionContext {
-    let (mut context, now_ms) = (ConditionContext::default(), now_ms());
+    let mut context = ConditionContext::default();
+    let now_ms = now_ms();
     context.add("aws:CurrentTime", iso_date(now_ms));
     context.add("aws:EpochTime", (now_ms / 1000).to_string());
     context.add("s3:ResourceAccount", ACCOUNT_ID);

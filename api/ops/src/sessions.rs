@@ -395,7 +395,8 @@ mod tests {
 
     #[test]
     fn new_secret_revokes_old_tokens_and_stale_gateway_reports_newer_config() {
-        let (old_config, new_config) = (config_with_secret(7, 1), config_with_secret(8, 2));
+        let old_config = config_with_secret(7, 1);
+        let new_config = config_with_secret(8, 2);
         let token_for = |config: &Config| {
             session_keyring(config)
                 .unwrap()
@@ -443,13 +444,11 @@ mod tests {
             access_key: "alice".into(),
             secret_digest: keyring.digest_user_secret("leaked"),
         };
-        let (session, session_secret_key) = (
-            Session {
-                subject,
-                ..sample_session()
-            },
-            keyring.derive_secret_key("ASIAEXAMPLE"),
-        );
+        let session = Session {
+            subject,
+            ..sample_session()
+        };
+        let session_secret_key = keyring.derive_secret_key("ASIAEXAMPLE");
         let mut is_valid_with_user_secret = |secret_key: &str| {
             let user = User {
                 access_key: "alice".into(),

@@ -134,7 +134,8 @@ impl AuthorizedBucket {
             request_id,
             ..
         } = self.event_origin.as_deref().cloned().unwrap_or_default();
-        let (bucket_name, bucket_owner) = (self.name.to_string(), self.owner.clone());
+        let bucket_name = self.name.to_string();
+        let bucket_owner = self.owner.clone();
         let target_name = target_name.to_owned();
         Some(EventNotification {
             kind,

@@ -169,7 +169,8 @@ pub fn part_checksum_kind(
 ) -> Result<ChecksumKind, OpError> {
     match (upload.checksum, requested_kind) {
         (Some((upload_kind, _)), Some(requested_kind)) if requested_kind != upload_kind => {
-            let (upload_kind_name, requested_kind_name) = (name(upload_kind), name(requested_kind));
+            let upload_kind_name = name(upload_kind);
+            let requested_kind_name = name(requested_kind);
             Err(OpError::InvalidRequest(format!(
                 "Checksum Type mismatch occurred, expected checksum Type: {upload_kind_name}, actual checksum \
                  Type: {requested_kind_name}"
@@ -290,7 +291,9 @@ pub async fn complete(
             );
         }
         let new_version = bucket.new_version_params(key, attributes.clone(), manifest.modified_ms);
-        let (bucket, key, precondition) = (bucket.id, key.clone(), completion.precondition.clone());
+        let bucket = bucket.id;
+        let key = key.clone();
+        let precondition = completion.precondition.clone();
         match new_version {
             None => IndexCommand::CompleteUpload {
                 bucket,
@@ -326,7 +329,8 @@ pub async fn complete(
         _ => return Err(OpError::unexpected_response("CompleteUpload")),
     };
     let version_id = committed_version_id.filter(|_| is_bucket_versioned.into_inner());
-    let (checksum, encryption) = (manifest.checksums.into_iter().next(), attributes.encryption);
+    let checksum = manifest.checksums.into_iter().next();
+    let encryption = attributes.encryption;
     Ok(CompletedUpload {
         etag,
         checksum,

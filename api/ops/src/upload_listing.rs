@@ -114,7 +114,8 @@ async fn fetch_batch(
     request: &ListUploadsRequest,
     start_after: Option<(String, Option<UploadId>)>,
 ) -> Result<Vec<UploadView>, OpError> {
-    let (mut merged_uploads, group_ids) = (Vec::new(), backend.index_group_ids());
+    let mut merged_uploads = Vec::new();
+    let group_ids = backend.index_group_ids();
     for group_id in group_ids.iter().copied() {
         let build_query = |bucket: &AuthorizedBucket| IndexQuery::Uploads {
             bucket: bucket.id,

@@ -254,8 +254,9 @@ impl PushTransfer<'_> {
                     .connection
                     .grant_write(buffer, 0..chunk_len, GRANT_TTL.scaled());
             let grant = grant.map_err(|_| SourceError::Truncated)?;
-            let (request_id, chunk_number, remote) =
-                (self.request_id, self.next_chunk_index, grant.remote());
+            let request_id = self.request_id;
+            let chunk_number = self.next_chunk_index;
+            let remote = grant.remote();
             self.open_grants.push_back((chunk_number, grant, permit));
             self.next_chunk_index += 1;
             self.granted_bytes += chunk_len as u64;

@@ -76,7 +76,8 @@ impl SessionContext {
             Rejection::new("InvalidBucketName", error.to_string())
         };
         let bucket_name = BucketName::new(bucket_name).map_err(invalid_name_error)?;
-        let (backend, requester) = (&*self.server.backend, &self.requester);
+        let backend = &*self.server.backend;
+        let requester = &self.requester;
         let mut settings = BucketSettings::default();
         acls::authorize_and_init_bucket(
             backend,

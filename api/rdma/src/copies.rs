@@ -242,7 +242,8 @@ impl ObjectCopy {
         backend: &dyn Backend,
         version: &PinnedVersion,
     ) -> Result<Export, Rejection> {
-        let (size, seed) = (self.object_size, self.checksum_seed);
+        let size = self.object_size;
+        let seed = self.checksum_seed;
         let mut buffer = ExportBuffer::new(size + BlockChecksumKind::Crc64.table_bytes(size))
             .map_err(one_sided_unavailable_error)?;
         let mut filled_bytes = 0;
@@ -282,7 +283,9 @@ impl ObjectCopy {
         export: &Export,
         kind: BlockChecksumKind,
     ) -> Result<Frozen, Rejection> {
-        let (size, seed, data) = (self.object_size, self.checksum_seed, export.data().clone());
+        let size = self.object_size;
+        let seed = self.checksum_seed;
+        let data = export.data().clone();
         if kind == BlockChecksumKind::Crc64 {
             let table = data.slice(size..size + kind.table_bytes(size));
             return table.ok_or_else(|| {
@@ -317,7 +320,8 @@ impl Drop for CopyLease {
         if !self.grants.is_empty()
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
-            let (grants, copy) = (std::mem::take(&mut self.grants), self.copy.clone());
+            let grants = std::mem::take(&mut self.grants);
+            let copy = self.copy.clone();
             let object_copies = copy.object_copies.clone();
             object_copies.pending_revocation_count.fetch_add(1, Relaxed);
             runtime.spawn(async move {

@@ -70,7 +70,8 @@ where
     E: From<ReadError>,
     F: Future<Output = Result<(), E>>,
 {
-    let (mut transfers, mut result) = (FuturesUnordered::new(), Ok(()));
+    let mut transfers = FuturesUnordered::new();
+    let mut result = Ok(());
     while result.is_ok() {
         let mut next_stripe_future = pin!(async {
             let Some(stripe) = body.next_direct_stripe().await? else {
@@ -108,7 +109,8 @@ where
 /// Returns the index range of each run of consecutive undelivered chunks. An undelivered chunk has
 /// `None` as its digest.
 pub(crate) fn undelivered_chunk_ranges(chunk_digests: &[Option<[u8; 32]>]) -> Vec<Range<usize>> {
-    let (mut ranges, mut start) = (Vec::new(), 0);
+    let mut ranges = Vec::new();
+    let mut start = 0;
     for run in chunk_digests.chunk_by(|left, right| left.is_some() == right.is_some()) {
         if run[0].is_none() {
             ranges.push(start..start + run.len());

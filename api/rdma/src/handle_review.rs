@@ -43,10 +43,8 @@ impl SessionContext {
         bucket_name: &BucketName,
         key: &str,
     ) -> Result<Arc<PinnedVersion>, Rejection> {
-        let (backend, version) = (
-            &*self.server.backend,
-            self.handles.get(handle_id, bucket_name, key)?,
-        );
+        let backend = &*self.server.backend;
+        let version = self.handles.get(handle_id, bucket_name, key)?;
         let oldest_acceptable_lookup_time = Instant::now().checked_sub(REVIEW_INTERVAL);
         if oldest_acceptable_lookup_time.is_none_or(|fresh_since| {
             version.needs_attribute_refresh(&backend.config(), fresh_since)
@@ -91,7 +89,8 @@ impl SessionContext {
         let backend = &*self.server.backend;
         loop {
             self.handles.wait_until_not_empty().await;
-            let (started_at, interval_timer) = (Instant::now(), sleep(REVIEW_INTERVAL));
+            let started_at = Instant::now();
+            let interval_timer = sleep(REVIEW_INTERVAL);
             self.notify_withdrawn(self.handles.release_evicted_copies());
             let handles = self.handles.loaded_handles();
             let config = backend.config();
@@ -117,7 +116,8 @@ impl SessionContext {
     /// The review also keeps the cached tags and ACLs fresh. Once a version is deleted, they can no
     /// longer be looked up, so authorization then relies on the cached values.
     async fn review_unloaded_handles(self: &Arc<Self>) {
-        let (mut cursor_id, mut round_end_id) = (0, 0);
+        let mut cursor_id = 0;
+        let mut round_end_id = 0;
         loop {
             self.handles.wait_until_not_empty().await;
             // Use the time before the sleep as the freshness cutoff. `review_loaded_handles`

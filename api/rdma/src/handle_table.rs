@@ -80,7 +80,8 @@ impl HandleTable {
     /// Closes a handle. Returns whether it was open.
     pub(super) fn remove(&self, id: u64) -> bool {
         let mut state = self.state.lock();
-        let (handle, _lease) = (state.handles.remove(&id), state.copy_leases.remove(&id));
+        let handle = state.handles.remove(&id);
+        let _lease = state.copy_leases.remove(&id);
         // Release the lock before the lease is dropped, because unmapping a copy is slow.
         drop(state);
         handle.is_some()

@@ -110,7 +110,8 @@ impl SessionContext {
         object: OpenObject,
         requested_at: Instant,
     ) -> Result<Response, Rejection> {
-        let (backend, usage_tracker) = (&*self.server.backend, &self.server.handle_usage_tracker);
+        let backend = &*self.server.backend;
+        let usage_tracker = &self.server.handle_usage_tracker;
         let charge = usage_tracker.try_charge(
             &access.fair_queue_name(&backend.config()),
             object.manifest.size,
@@ -245,7 +246,8 @@ impl SessionContext {
         len: usize,
         grants: &mut Vec<ReadGrant>,
     ) -> Result<Vec<Remote>, Rejection> {
-        let (connection, mut remote_ranges) = (&self.sender.connection, Vec::new());
+        let connection = &self.sender.connection;
+        let mut remote_ranges = Vec::new();
         for start in (0..len).step_by(BYTES_PER_READ_GRANT) {
             let range = start..len.min(start + BYTES_PER_READ_GRANT);
             let grant = connection.grant_read(source.clone(), range, GRANT_TTL_UNLIMITED);

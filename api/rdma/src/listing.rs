@@ -237,7 +237,8 @@ fn to_wire_version_entry(entry: VersionListEntry) -> VersionEntry {
             attributes,
             ..
         }) => {
-            let (version, is_delete_marker) = (attributes.id.to_string(), attributes.is_marker);
+            let version = attributes.id.to_string();
+            let is_delete_marker = attributes.is_marker;
             VersionEntry::Version {
                 key,
                 version,

@@ -97,10 +97,8 @@ impl Authenticator {
             return Err(LoginError::UnexpectedMessage);
         };
         let login = Login::from_bytes(&message)?;
-        let (provider_name, channel_binding) = (
-            connection.provider().to_string(),
-            connection.channel_binding(),
-        );
+        let provider_name = connection.provider().to_string();
+        let channel_binding = connection.channel_binding();
         let transport_binding = TransportBinding::new(
             &provider_name,
             channel_binding,

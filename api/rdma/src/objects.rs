@@ -235,10 +235,9 @@ impl SessionContext {
                 object: self.object_info_without_data(access, &object_metadata, None),
             }),
             ReadOutcome::Open(requested_range, open_object) => {
-                let (part_count, opened_range) = (
-                    part_count_if_part_requested(requested_range, open_object.part_count),
-                    open_object.range,
-                );
+                let part_count =
+                    part_count_if_part_requested(requested_range, open_object.part_count);
+                let opened_range = open_object.range;
                 let object_metadata = ObjectMetadata::from_open_object(open_object)
                     .redact_for_requester(access, &self.server.backend.config());
                 let size = object_metadata.manifest.size;

@@ -185,7 +185,8 @@ impl RdmaServer {
         }
         let unauthenticated_peers =
             UnauthenticatedPeers::new(config.max_unauthenticated_connections);
-        let (mut connection_tasks, mut log_limiter) = (JoinSet::new(), LogLimiter::default());
+        let mut connection_tasks = JoinSet::new();
+        let mut log_limiter = LogLimiter::default();
         loop {
             let incoming = tokio::select! {
                 () = &mut shutdown_signal => break,
@@ -209,11 +210,9 @@ impl RdmaServer {
                 connection_tasks.spawn(incoming.reject());
                 continue;
             };
-            let (server_state, authenticator, unauthenticated_peer) = (
-                server_state.clone(),
-                authenticator.clone(),
-                unauthenticated_peers.admit(),
-            );
+            let server_state = server_state.clone();
+            let authenticator = authenticator.clone();
+            let unauthenticated_peer = unauthenticated_peers.admit();
             let encryption = config.encryption;
             let accepts_crc64 = config.trusts_network || incoming.provider() == Provider::Shm;
             let pending_client = PendingClient {

@@ -111,7 +111,8 @@ impl SessionContext {
         let access_request =
             &upload::with_upload_context(&*self.server.backend, access_request, key, upload_id)
                 .await;
-        let (key, upload_id) = (object_key(key)?, parse_upload_id(upload_id)?);
+        let key = object_key(key)?;
+        let upload_id = parse_upload_id(upload_id)?;
         if !(1..=PARTS_MAX).contains(&part_number) {
             let message = "Part number must be an integer between 1 and 10000, inclusive";
             return Err(Rejection::new("InvalidArgument", message));
@@ -173,7 +174,8 @@ impl SessionContext {
                 .await;
         let access_request =
             &access_request.with_condition_keys(condition_keys::from_precondition(&precondition));
-        let (key, upload_id) = (object_key(key)?, parse_upload_id(upload_id)?);
+        let key = object_key(key)?;
+        let upload_id = parse_upload_id(upload_id)?;
         if params.part_count == 0
             || params.part_count > PARTS_MAX
             || first_parts.len() > params.part_count as usize

@@ -124,7 +124,8 @@ fn decode_in_frames(
         .collect();
     frame_ends.push(body.len());
     frame_ends.sort_unstable();
-    let (mut data, mut start) = (Vec::new(), 0);
+    let mut data = Vec::new();
+    let mut start = 0;
     for end in frame_ends {
         let mut frame = Bytes::copy_from_slice(body.get(start..end).unwrap_or_default());
         start = end;
@@ -318,10 +319,8 @@ pub fn form(bytes: &[u8]) -> bool {
     let Some(form) = ParsedForm::parse(bytes) else {
         return false;
     };
-    let (mut unsplit_scanner, mut bytewise_scanner) = (
-        FormFileScanner::new(form.boundary),
-        FormFileScanner::new(form.boundary),
-    );
+    let mut unsplit_scanner = FormFileScanner::new(form.boundary);
+    let mut bytewise_scanner = FormFileScanner::new(form.boundary);
     let bytewise_file_data: Vec<u8> = form
         .remaining_input
         .chunks(1)
@@ -416,7 +415,8 @@ mod tests {
         let sign =
             |string_to_sign: String| hex::encode(signer.key().sign(string_to_sign.as_bytes()));
         let empty_hash = sha256_hex(b"");
-        let (mut input, mut previous_signature) = (vec![9, 90, 40, 200], SEED_SIGNATURE.to_owned());
+        let mut input = vec![9, 90, 40, 200];
+        let mut previous_signature = SEED_SIGNATURE.to_owned();
         for chunk in chunks {
             let data_hash = sha256_hex(chunk);
             previous_signature = sign(format!(

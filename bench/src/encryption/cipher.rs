@@ -43,7 +43,8 @@ impl CipherThroughput {
 /// Calls `process_stripe` repeatedly for `RUN_DURATION`, and returns bytes per second. Each call
 /// must process one full stripe.
 fn measure_bytes_per_second(mut process_stripe: impl FnMut() -> Result<()>) -> Result<f64> {
-    let (start_time, mut total_bytes) = (Instant::now(), 0);
+    let start_time = Instant::now();
+    let mut total_bytes = 0;
     while start_time.elapsed() < RUN_DURATION {
         process_stripe()?;
         total_bytes += STRIPE_PLAINTEXT_BYTES;
@@ -53,7 +54,8 @@ fn measure_bytes_per_second(mut process_stripe: impl FnMut() -> Result<()>) -> R
 
 /// Encrypts from a receive buffer into a stripe, as a PUT does.
 fn measure_encrypt() -> Result<f64> {
-    let (key, plaintext) = (DataKey::random(), vec![7; PACKAGE_PLAINTEXT_BYTES]);
+    let key = DataKey::random();
+    let plaintext = vec![7; PACKAGE_PLAINTEXT_BYTES];
     let mut stripe = vec![1; STRIPE_DATA_BYTES_MAX];
     measure_bytes_per_second(|| {
         let mut encryptor = key.extent_encryptor(STRIPE_ID, 0);

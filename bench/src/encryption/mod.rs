@@ -67,7 +67,8 @@ struct OperationResults {
 }
 
 pub async fn run(arguments: EncryptionArguments) -> Result<()> {
-    let (min_size, max_size) = (ByteSize(1), ByteSize::from_mib(1024));
+    let min_size = ByteSize(1);
+    let max_size = ByteSize::from_mib(1024);
     if !(min_size..=max_size).contains(&arguments.size) {
         bail!(
             "invalid --size {}: must be between {min_size} and {max_size}",
@@ -85,7 +86,8 @@ pub async fn run(arguments: EncryptionArguments) -> Result<()> {
     let encrypted_gateway =
         plain_gateway.with_bucket(format!("{}-sse", plain_gateway.bucket_name()));
     enable_default_encryption(&encrypted_gateway.create_bucket_and_client().await?).await?;
-    let (mut results_by_transport, mut loads_by_transport) = (Vec::new(), Vec::new());
+    let mut results_by_transport = Vec::new();
+    let mut loads_by_transport = Vec::new();
     let plain_transports = connect_transports(&plain_gateway, &arguments).await?;
     for transport_pair in plain_transports
         .into_iter()
@@ -102,8 +104,8 @@ pub async fn run(arguments: EncryptionArguments) -> Result<()> {
             BucketLoad::create_and_warm_up(&transport_pair.1, &arguments).await?,
         ]);
     }
-    let (progress_bar, mut cipher_throughputs) =
-        (ProgressBar::new(arguments.rounds.into()), Vec::new());
+    let progress_bar = ProgressBar::new(arguments.rounds.into());
+    let mut cipher_throughputs = Vec::new();
     for round_index in progress_bar.wrap_iter(0..arguments.rounds) {
         for (transport_results, bucket_loads) in
             results_by_transport.iter_mut().zip(&mut loads_by_transport)

@@ -63,10 +63,8 @@ async fn connect_and_serve(arguments: PeerArguments) -> Result<()> {
     let key_hex =
         std::env::var(KEY_ENV_VAR).with_context(|| format!("{KEY_ENV_VAR} is not set"))?;
     // The measuring process decides whether the connection is encrypted.
-    let (spin_duration, encryption) = (
-        Duration::from_micros(arguments.spin_us),
-        WireEncryption::Auto,
-    );
+    let spin_duration = Duration::from_micros(arguments.spin_us);
+    let encryption = WireEncryption::Auto;
     let domain = open_domain(
         endpoint.provider(),
         spin_duration,

@@ -37,7 +37,8 @@ pub(super) async fn measure_batches(
     object_size: ByteSize,
     objects: &ObjectSet,
 ) -> Result<Vec<ResultRow>> {
-    let (batch_size, mut rows) = (usize::from(bench.arguments.batch), Vec::new());
+    let batch_size = usize::from(bench.arguments.batch);
+    let mut rows = Vec::new();
     if batch_size == 0 || object_size > BATCHED_OBJECT_SIZE_MAX {
         return Ok(rows);
     }
@@ -109,8 +110,8 @@ pub(super) fn compare_with_single_requests(
             .iter()
             .find(|(bytes, _)| has_goal_settings && *bytes == row.object_size.0);
         let roles = row.measurement.server_cpu_by_role.keys();
-        let (batched_cpu_us, single_cpu_us) =
-            (per_object(server_cpu_us(row)), server_cpu_us(single_row));
+        let batched_cpu_us = per_object(server_cpu_us(row));
+        let single_cpu_us = server_cpu_us(single_row);
         Some(BatchComparison {
             operation: row.operation.name(),
             object_bytes: row.object_size.0,

@@ -135,7 +135,8 @@ pub async fn run(arguments: RdmaArguments) -> Result<()> {
         gateway: &gateway,
         transports: &transports,
     };
-    let (mut rows, mut batch_rows) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut batch_rows = Vec::new();
     for size in &arguments.sizes {
         for concurrency in &arguments.concurrency {
             let concurrency = (*concurrency).max(1);
@@ -255,10 +256,8 @@ impl BenchContext<'_> {
             .first()
             .context("no transport is connected")?;
         for operation in [Operation::Put, Operation::Get, Operation::Get] {
-            let (workers, processes) = (
-                transport.create_workers(concurrency),
-                MeasuredProcesses::default(),
-            );
+            let workers = transport.create_workers(concurrency);
+            let processes = MeasuredProcesses::default();
             let (measurement, _) =
                 load::run(operation, objects, workers, RunLength::OnePass, &processes).await?;
             if let Some(failure) = measurement.first_failure {
@@ -289,11 +288,9 @@ impl BenchContext<'_> {
             )
             .await?;
             workers_by_transport.push(warmed_up_workers);
-            let (transport_name, measurement, counter_increases) = (
-                transport.name.clone(),
-                LoadMeasurement::empty()?,
-                Counters::new(),
-            );
+            let transport_name = transport.name.clone();
+            let measurement = LoadMeasurement::empty()?;
+            let counter_increases = Counters::new();
             rows.push(ResultRow {
                 transport_name,
                 operation,

@@ -105,10 +105,8 @@ pub(super) async fn run(config: &RangeReadConfig<'_>, gateway: &BenchGateway) ->
         "invalid --open {object_size} or --sizes: --open must be at most 4GiB, and each of \
          --sizes between 1B and the --open size"
     );
-    let (bucket_client, content) = (
-        gateway.create_bucket_and_client().await?,
-        Pattern::new(1, object_size.0),
-    );
+    let bucket_client = gateway.create_bucket_and_client().await?;
+    let content = Pattern::new(1, object_size.0);
     bucket_client.put(OBJECT_KEY, content).await?;
     // Read the object twice, because the gateway's cache admits data only on its second read.
     for _ in 0..2 {
@@ -180,9 +178,11 @@ async fn create_handle_read_methods(
                 continue;
             }
         };
-        let (transport, options) = (endpoint.provider(), OpenOptions::default());
+        let transport = endpoint.provider();
+        let options = OpenOptions::default();
         let open_handle = || client.open(gateway.bucket_name(), OBJECT_KEY, &options);
-        let (request_handle, one_sided_handle) = (open_handle().await?, open_handle().await?);
+        let request_handle = open_handle().await?;
+        let one_sided_handle = open_handle().await?;
         let new_copy_reader =
             |handle: &ObjectHandle| RangeReader::HandleCopy(handle.clone(), Vec::new());
         let mut add_method = |name: &str, readers, reads_local_memory| {
@@ -260,7 +260,8 @@ async fn measure_read_methods(
             } else {
                 1
             };
-            let (initial_cpu_seconds, started_at) = (gateway_cpu_seconds(gateway)?, Instant::now());
+            let initial_cpu_seconds = gateway_cpu_seconds(gateway)?;
+            let started_at = Instant::now();
             let read_loops =
                 (round_index << 32..)
                     .zip(&mut method.readers)
@@ -316,7 +317,8 @@ async fn read_until(
                     .await?,
             );
         }
-        let (offset, started_at) = (rng.random_range(0..=max_offset), Instant::now());
+        let offset = rng.random_range(0..=max_offset);
+        let started_at = Instant::now();
         black_box(reader.read(offset, range_bytes).await?);
         let latency = started_at.elapsed();
         latency_ns.record(latency.as_nanos() as u64)?;

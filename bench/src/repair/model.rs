@@ -97,7 +97,8 @@ impl RebuildHoursByResource {
 fn build_map_without_groups(node_count: u32, disks_per_node: u32) -> ClusterMap {
     let mut map = ClusterMap::default();
     for node_id in 0..node_count {
-        let (endpoints, rack) = (Vec::new(), "rack".to_owned());
+        let endpoints = Vec::new();
+        let rack = "rack".to_owned();
         map.nodes.insert(
             NodeId(node_id),
             Node {
@@ -135,14 +136,10 @@ fn simulate_disk_loss(
         disk.state = DiskState::Poisoned;
     }
     let slot_moves = moves_between(&map.groups, &reassign_lost_slots(&map.groups, &map));
-    let (mut read_fraction_by_disk, mut write_fraction_by_disk) = (
-        BTreeMap::<DiskId, f64>::new(),
-        BTreeMap::<DiskId, f64>::new(),
-    );
-    let (mut inbound_fraction_by_node, mut outbound_fraction_by_node) = (
-        BTreeMap::<NodeId, f64>::new(),
-        BTreeMap::<NodeId, f64>::new(),
-    );
+    let mut read_fraction_by_disk = BTreeMap::<DiskId, f64>::new();
+    let mut write_fraction_by_disk = BTreeMap::<DiskId, f64>::new();
+    let mut inbound_fraction_by_node = BTreeMap::<NodeId, f64>::new();
+    let mut outbound_fraction_by_node = BTreeMap::<NodeId, f64>::new();
     let mut helper_node_ids = BTreeSet::new();
     let data_fraction_per_slot = 1.0 / slot_moves.len().max(1) as f64;
     let surviving_disk_ids = |group_id| {

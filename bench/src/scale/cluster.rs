@@ -152,7 +152,8 @@ fn send_heartbeat_and_get_size(
     leader_uptime: Duration,
 ) -> Result<u64> {
     let disk = DiskId(node_id);
-    let (used_bytes, capacity_bytes) = (12 << 40, 18 << 40);
+    let used_bytes = 12 << 40;
+    let capacity_bytes = 18 << 40;
     let status = DiskStatus {
         disk,
         healthy: true,

@@ -79,11 +79,10 @@ impl RunControl<'_> {
 /// Runs the benchmark, and fails if a measurement grows faster than allowed.
 pub async fn run(arguments: ScaleArguments) -> Result<()> {
     let stop_requested = Arc::new(AtomicBool::new(false));
-    let (mut sigint, mut sigterm) = (
-        signal(SignalKind::interrupt())?,
-        signal(SignalKind::terminate())?,
-    );
-    let (json_path, task_stop_flag) = (arguments.json.clone(), Arc::clone(&stop_requested));
+    let mut sigint = signal(SignalKind::interrupt())?;
+    let mut sigterm = signal(SignalKind::terminate())?;
+    let json_path = arguments.json.clone();
+    let task_stop_flag = Arc::clone(&stop_requested);
     let mut task = tokio::task::spawn_blocking(move || measure_all(&arguments, &task_stop_flag));
     let tables = tokio::select! {
         result = &mut task => result??,
@@ -184,7 +183,8 @@ fn measure_objects_disks_and_nodes(
     dir: &Path,
 ) -> Result<Vec<ScalingTable>> {
     run_control.progress_bar.set_message("objects");
-    let (group_dir, mut stored_object_count) = (dir.join("index"), 0);
+    let group_dir = dir.join("index");
+    let mut stored_object_count = 0;
     let object_counts = tenfold_sizes(arguments.objects);
     let object_measurements = measure_each_size(object_counts, |object_count| {
         let measurements = objects::measure_object_costs(
@@ -272,7 +272,8 @@ mod tests {
 
     #[test]
     fn small_cluster_benchmark_runs() {
-        let (dir, stop_flag) = (tempfile::tempdir().unwrap(), AtomicBool::new(false));
+        let dir = tempfile::tempdir().unwrap();
+        let stop_flag = AtomicBool::new(false);
         let run_control = RunControl {
             stop_flag: &stop_flag,
             progress_bar: ProgressBar::hidden(),

@@ -61,10 +61,8 @@ pub(super) fn key(object_number: u64) -> Result<ObjectKey> {
 
 /// Fails before anything is written if the objects would not fit on the disk.
 pub(super) fn check_free_space(dir: &Path, object_count: u64) -> Result<()> {
-    let (available_bytes, needed_bytes) = (
-        free_bytes(dir)?,
-        object_count * ESTIMATED_DISK_BYTES_PER_OBJECT + FREE_BYTES_MIN,
-    );
+    let available_bytes = free_bytes(dir)?;
+    let needed_bytes = object_count * ESTIMATED_DISK_BYTES_PER_OBJECT + FREE_BYTES_MIN;
     if available_bytes < needed_bytes {
         bail!(
             "{} has {} free, but {} objects need about {}; lower --objects, or use --data for a \
@@ -93,7 +91,8 @@ pub(super) fn measure_object_costs(
     end_object_number: u64,
 ) -> Result<Vec<Measurement>> {
     let pid = std::process::id();
-    let (initial_cpu_seconds, mut apply_time) = (cpu_seconds(pid)?, Duration::ZERO);
+    let initial_cpu_seconds = cpu_seconds(pid)?;
+    let mut apply_time = Duration::ZERO;
     let mut group = ObjectGroup::open(dir)?;
     if first_object_number == 0 {
         group.apply_commands(&initial_commands())?;
@@ -112,10 +111,8 @@ pub(super) fn measure_object_costs(
     }
     wait_for_compaction(run_control)?;
     drop(group);
-    let (added_object_count, used_cpu_seconds) = (
-        (end_object_number - first_object_number) as f64,
-        cpu_seconds(pid)? - initial_cpu_seconds,
-    );
+    let added_object_count = (end_object_number - first_object_number) as f64;
+    let used_cpu_seconds = cpu_seconds(pid)? - initial_cpu_seconds;
     let mut measurements = vec![
         Measurement::new(
             "PUT: µs",
@@ -245,7 +242,8 @@ fn put_command(object_number: u64) -> Result<Envelope<IndexCommand>> {
             bytes: OBJECT_BYTES,
         }]),
     };
-    let (key, precondition) = (key(object_number)?, Precondition::None);
+    let key = key(object_number)?;
+    let precondition = Precondition::None;
     let command = IndexCommand::PutObject {
         bucket: BUCKET_ID,
         key,
@@ -272,7 +270,8 @@ fn fake_digest(seed: u64) -> [u8; 16] {
 
 /// Waits until compaction is idle, for at most `COMPACTION_TIMEOUT`.
 fn wait_for_compaction(run_control: &RunControl<'_>) -> Result<()> {
-    let (start_time, pid) = (Instant::now(), std::process::id());
+    let start_time = Instant::now();
+    let pid = std::process::id();
     let mut previous_cpu_seconds = cpu_seconds(pid)?;
     while start_time.elapsed() < COMPACTION_TIMEOUT {
         run_control.check_interrupted()?;

@@ -119,7 +119,8 @@ impl QueryTotals {
 
 /// Measures all kinds of reads in a group that holds `object_count` objects.
 pub(super) fn measure_reads(dir: &Path, object_count: u64) -> Result<Vec<Measurement>> {
-    let (mut open_times, mut opened_group) = (Vec::new(), None);
+    let mut open_times = Vec::new();
+    let mut opened_group = None;
     for _ in 0..OPEN_REPEATS {
         drop(opened_group.take());
         let start_time = Instant::now();
@@ -187,10 +188,8 @@ pub(super) fn measure_reads(dir: &Path, object_count: u64) -> Result<Vec<Measure
 fn measure_lookups(group: &ObjectGroup, object_count: u64) -> Result<QueryTotals> {
     let mut totals = QueryTotals::default();
     for lookup_index in 0..LOOKUP_COUNT {
-        let (key, range) = (
-            key(lookup_index * object_count / LOOKUP_COUNT)?,
-            Some((0, u64::MAX)),
-        );
+        let key = key(lookup_index * object_count / LOOKUP_COUNT)?;
+        let range = Some((0, u64::MAX));
         let reply = group.query(&IndexQuery::Object {
             bucket: BUCKET_ID,
             key,
@@ -237,7 +236,8 @@ fn measure_list_pages(
 /// Lists object versions as a lifecycle scan does, from starting points spread across the key
 /// range. Reports the cost per version, because a scan visits each version once.
 fn measure_lifecycle_scan(group: &ObjectGroup) -> Result<[Measurement; 3]> {
-    let (mut totals, mut version_count) = (QueryTotals::default(), 0);
+    let mut totals = QueryTotals::default();
+    let mut version_count = 0;
     for page_index in 0..PAGES_PER_LISTING {
         let request = ListVersionsRequest {
             bucket: BUCKET_ID,
@@ -268,7 +268,9 @@ fn measure_lifecycle_scan(group: &ObjectGroup) -> Result<[Measurement; 3]> {
 /// Lists the stripes of one placement group, as repair does. Reports the cost per stripe, because
 /// the number of stripes grows with the number of objects.
 fn measure_stripe_scan(group: &ObjectGroup, object_count: u64) -> Result<[Measurement; 3]> {
-    let (mut totals, mut cursor, mut stripe_count) = (QueryTotals::default(), None, 0);
+    let mut totals = QueryTotals::default();
+    let mut cursor = None;
+    let mut stripe_count = 0;
     loop {
         let selectors = vec![StripeSelector::PlacementGroup(PlacementGroupId(0))];
         let reply = group.query(&IndexQuery::StripesMatching {

@@ -50,10 +50,8 @@ pub(super) fn measure_user_costs(
 ) -> Result<Vec<Measurement>> {
     let runtime = tokio::runtime::Handle::current();
     let listen_address: SocketAddr = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
-    let (cluster_key, peers) = (
-        ClusterKey::generate(),
-        BTreeMap::from([(1, listen_address)]),
-    );
+    let cluster_key = ClusterKey::generate();
+    let peers = BTreeMap::from([(1, listen_address)]);
     let client_options =
         MetadataClientOptions::new(CLUSTER_ID, cluster_key.clone(), vec![listen_address]);
     let mut replica_config = MetadataServerConfig::new(
@@ -131,13 +129,11 @@ pub(super) fn measure_user_costs(
         },
     ))?;
 
-    let (initial_cpu_time, restored_config) = (
-        process_cpu_time(),
-        MetadataServerConfig {
-            dir: dir.join("restored"),
-            ..replica_config
-        },
-    );
+    let initial_cpu_time = process_cpu_time();
+    let restored_config = MetadataServerConfig {
+        dir: dir.join("restored"),
+        ..replica_config
+    };
     restore_replica(&restored_config, backup)?;
     runtime.block_on(with_replica(
         restored_config,
@@ -200,10 +196,8 @@ async fn with_replica<T>(
 }
 
 fn credentials_for_user(user_number: u64) -> User {
-    let (access_key, display_name) = (
-        format!("AKIA{user_number:016}"),
-        format!("user-{user_number}"),
-    );
+    let access_key = format!("AKIA{user_number:016}");
+    let display_name = format!("user-{user_number}");
     User {
         access_key,
         secret_key: SECRET_KEY.to_owned(),
@@ -223,14 +217,12 @@ fn bucket_name(user_number: u64, bucket_number: u64) -> Result<BucketName> {
 /// and DeleteObject otherwise. `principal_json_prefix` is either empty, or the `Principal` element
 /// followed by a comma.
 fn build_policy(user_number: u64, denies_get: bool, principal_json_prefix: &str) -> Result<String> {
-    let (action, bucket) = (
-        if denies_get {
-            "s3:GetObject"
-        } else {
-            "s3:DeleteObject"
-        },
-        bucket_name(user_number, 0)?,
-    );
+    let action = if denies_get {
+        "s3:GetObject"
+    } else {
+        "s3:DeleteObject"
+    };
+    let bucket = bucket_name(user_number, 0)?;
     let statement_fields = format!(
         r#"{principal_json_prefix}"Effect":"Deny","Action":"{action}","Resource":"arn:aws:s3:::{bucket}/*""#
     );
@@ -250,21 +242,17 @@ fn populate_replica(
     replica_dir: &Path,
     user_count: u64,
 ) -> Result<()> {
-    let (mut cluster_group, mut object_group) = (
-        ClusterGroup::open(replica_dir)?,
-        ObjectGroup::open(replica_dir)?,
-    );
+    let mut cluster_group = ClusterGroup::open(replica_dir)?;
+    let mut object_group = ObjectGroup::open(replica_dir)?;
     for (identity_revision, first_user_number) in
         (0..).zip((0..user_count).step_by(USERS_PER_BATCH as usize))
     {
         run_control.check_interrupted()?;
-        let (mut identity_change, mut bucket_commands) = (
-            IdentityChange {
-                expected_revision: identity_revision,
-                ..IdentityChange::default()
-            },
-            Vec::new(),
-        );
+        let mut identity_change = IdentityChange {
+            expected_revision: identity_revision,
+            ..IdentityChange::default()
+        };
+        let mut bucket_commands = Vec::new();
         for user_number in first_user_number..user_count.min(first_user_number + USERS_PER_BATCH) {
             let credentials = credentials_for_user(user_number);
             let entity = Entity {
@@ -272,10 +260,8 @@ fn populate_replica(
                 id: credentials.access_key.clone(),
                 ..Entity::default()
             };
-            let (keys, owner) = (
-                [(credentials.access_key.clone(), 1)].into(),
-                Some(credentials.access_key.clone()),
-            );
+            let keys = [(credentials.access_key.clone(), 1)].into();
+            let owner = Some(credentials.access_key.clone());
             let mut user = directory::User {
                 entity,
                 keys,
@@ -335,10 +321,8 @@ fn user_policy_command(
     user_number: u64,
     denies_get: bool,
 ) -> Result<ClusterCommand> {
-    let (name, policy_text) = (
-        credentials_for_user(user_number).display_name,
-        build_policy(user_number, denies_get, "")?,
-    );
+    let name = credentials_for_user(user_number).display_name;
+    let policy_text = build_policy(user_number, denies_get, "")?;
     let documents = iam_directory(config)
         .put_inline_policy(PolicyHolder::User(&name), POLICY_DOCUMENT, &policy_text)?
         .documents;
@@ -375,15 +359,14 @@ async fn measure_policy_change(
     user_count: u64,
     build_command: fn(&Config, u64, bool) -> Result<ClusterCommand>,
 ) -> Result<Measurement> {
-    let (warm_up_count, mut initial_cpu_time) = (MEASURED_CHANGES / 10, Duration::ZERO);
+    let warm_up_count = MEASURED_CHANGES / 10;
+    let mut initial_cpu_time = Duration::ZERO;
     for iteration in 0..warm_up_count + MEASURED_CHANGES {
         if iteration == warm_up_count {
             initial_cpu_time = process_cpu_time();
         }
-        let (user_number, denies_get) = (
-            iteration / 2 * user_count / MEASURED_CHANGES,
-            iteration % 2 == 0,
-        );
+        let user_number = iteration / 2 * user_count / MEASURED_CHANGES;
+        let denies_get = iteration % 2 == 0;
         let command = build_command(&metadata_client.config(), user_number, denies_get)?;
         metadata_client.cluster_command(command).await??;
         ensure!(
@@ -425,7 +408,8 @@ fn measure_authorization(config: &Config, user_count: u64) -> Result<Measurement
 /// Backs up the metadata. Returns the backup's catalogue (its list of snapshots), and the snapshot
 /// of each Raft group.
 async fn back_up(metadata_client: &Metadata) -> Result<(Catalogue, Vec<Vec<u8>>)> {
-    let (mut catalogue_entries, mut snapshots) = (Vec::new(), Vec::new());
+    let mut catalogue_entries = Vec::new();
+    let mut snapshots = Vec::new();
     for mut export in metadata_client.export_all().await? {
         let mut snapshot = Vec::new();
         while let Some(chunk) = export.next_chunk().await? {

@@ -31,7 +31,8 @@ impl CheckpointLayout {
 
     /// Returns the offset and content of each part of a rank's state.
     fn parts(&self, rank: u16) -> impl Iterator<Item = (u64, Pattern)> {
-        let (total_bytes, part_bytes) = (self.bytes_per_rank, self.part_bytes.max(1));
+        let total_bytes = self.bytes_per_rank;
+        let part_bytes = self.part_bytes.max(1);
         (0..total_bytes.div_ceil(part_bytes)).map(move |part_index| {
             let offset = part_index * part_bytes;
             (

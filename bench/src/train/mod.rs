@@ -323,11 +323,9 @@ impl WorkloadRunner<'_> {
         transport: &Transport,
     ) -> Result<WorkloadResult> {
         let arguments = self.arguments;
-        let (epoch_count, batch_size, step_time) = (
-            usize::from(arguments.epochs),
-            arguments.batch as usize,
-            arguments.step.0,
-        );
+        let epoch_count = usize::from(arguments.epochs);
+        let batch_size = arguments.batch as usize;
+        let step_time = arguments.step.0;
         let plan = TrainingPlan {
             epoch_count,
             batch_size,
@@ -439,7 +437,8 @@ impl WorkloadRunner<'_> {
     }
 
     fn checkpoint_layout_in(&self, directory_name: &str) -> CheckpointLayout {
-        let (bytes_per_rank, part_bytes) = (self.arguments.checkpoint.0, self.arguments.part.0);
+        let bytes_per_rank = self.arguments.checkpoint.0;
+        let part_bytes = self.arguments.part.0;
         CheckpointLayout {
             key_prefix: format!("train/{directory_name}/"),
             bytes_per_rank,

@@ -26,7 +26,8 @@ pub(super) async fn read_image_batch(
         }
         DataSetObject::TarShard(_) => None,
     });
-    let (objects, started_at): (Vec<_>, _) = (objects.collect(), Instant::now());
+    let objects: Vec<_> = objects.collect();
+    let started_at = Instant::now();
     worker.send_batch(Operation::Get, &objects).await?;
     let total_bytes = objects.iter().map(|(_, content)| content.len()).sum();
     stats.record_request(started_at.elapsed(), total_bytes)

@@ -35,10 +35,8 @@ impl DataSet {
         shard_size: ByteSize,
     ) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
-        let (min_bytes, max_bytes) = (
-            (average_image_size.0 / 2).max(1),
-            average_image_size.0 + average_image_size.0 / 2,
-        );
+        let min_bytes = (average_image_size.0 / 2).max(1);
+        let max_bytes = average_image_size.0 + average_image_size.0 / 2;
         let image_sizes: Vec<u64> = (0..image_count)
             .map(|_| rng.random_range(min_bytes..=max_bytes))
             .collect();
@@ -68,8 +66,8 @@ impl DataSet {
         match object {
             DataSetObject::Image(image_number) => format!("{key_prefix}images/{image_number:08}"),
             DataSetObject::TarShard(shard_number) => {
-                let (image_count, shard_count) =
-                    (self.image_sizes.len(), self.shard_image_ranges.len());
+                let image_count = self.image_sizes.len();
+                let shard_count = self.shard_image_ranges.len();
                 format!("{key_prefix}shards/{image_count}-in-{shard_count}/{shard_number:05}.tar")
             }
         }
@@ -120,7 +118,8 @@ fn split_into_shards(image_sizes: &[u64], target_shard_bytes: u64) -> Vec<Range<
     let shard_count =
         (total_bytes.saturating_add(target_shard_bytes / 2) / target_shard_bytes.max(1)).max(1);
     let mut shard_image_ranges = Vec::new();
-    let (mut first_image_number, mut cumulative_bytes) = (0, 0);
+    let mut first_image_number = 0;
+    let mut cumulative_bytes = 0;
     for (image_number, image_size) in image_sizes.iter().enumerate() {
         cumulative_bytes += member_bytes(*image_size);
         // The offset at which this shard would end in an exactly even split.

@@ -63,7 +63,8 @@ pub(super) async fn upload_missing_objects(
 }
 
 async fn list_object_sizes(bucket_client: &S3, prefix: &str) -> Result<HashMap<String, u64>> {
-    let (mut sizes, mut continuation_token) = (HashMap::new(), None);
+    let mut sizes = HashMap::new();
+    let mut continuation_token = None;
     loop {
         let page = bucket_client
             .list(prefix, None, continuation_token.as_deref())

@@ -55,7 +55,8 @@ pub(super) async fn run_tenants(
             .into_iter()
             .zip(transport.create_workers(WORKERS_PER_TENANT))
         {
-            let (data_set, checkpoint_layout) = (data_set.clone(), checkpoint_layout.clone());
+            let data_set = data_set.clone();
+            let checkpoint_layout = checkpoint_layout.clone();
             tasks.spawn(async move {
                 let job_result = match job {
                     WorkerJob::ReadImages => {

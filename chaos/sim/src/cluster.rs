@@ -148,7 +148,8 @@ impl Cluster {
     /// Adds the spare replica. Disables automatic rebalancing of metadata groups, so that groups
     /// move to the spare only when a test requests it.
     async fn add_spare_replica(&self, metadata: &Metadata) -> Result<()> {
-        let (machine, deadline) = (*self.machines().end(), Instant::now() + START_TIMEOUT);
+        let machine = *self.machines().end();
+        let deadline = Instant::now() + START_TIMEOUT;
         self.start_server(machine);
         if let Err(rejection) = metadata
             .cluster_command(ClusterCommand::SetAutoSpread { is_enabled: false })
@@ -290,7 +291,8 @@ impl Cluster {
 
     pub fn start_server(&self, machine: MachineId) {
         self.stopped_machines.borrow_mut().remove(&machine);
-        let (role, config_path) = (self.role(machine), self.config_path(machine));
+        let role = self.role(machine);
+        let config_path = self.config_path(machine);
         kernel::start_process(machine, move || {
             let arguments = ProcessArguments {
                 config: Some(config_path),
@@ -318,10 +320,8 @@ impl Cluster {
     /// defaults.
     fn write_config(&self, machine: MachineId) -> Result<()> {
         let id_in_role = self.id_in_role(machine);
-        let (listen_address, dir) = (
-            socket_address(machine, SERVER_PORT),
-            self.machine_dir(machine),
-        );
+        let listen_address = socket_address(machine, SERVER_PORT);
+        let dir = self.machine_dir(machine);
         let peer_machines = self.machines_with_role(Role::Meta).filter(|peer_machine| {
             *peer_machine <= self.size.meta_replica_count || *peer_machine == machine
         });

@@ -31,10 +31,8 @@ pub async fn inject_faults(
     for fault in planned_faults {
         sleep_until(load_start + fault.start_offset).await;
         kernel::trace_message(&fault.to_string());
-        let (fault_future, fault) = (
-            apply_fault(Rc::clone(cluster), metadata.clone(), *fault),
-            *fault,
-        );
+        let fault_future = apply_fault(Rc::clone(cluster), metadata.clone(), *fault);
+        let fault = *fault;
         tasks.spawn_local(async move { fault_future.await.context(fault) });
     }
     tasks
@@ -159,10 +157,8 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
             faults::set_long_tcp_delays(machine, false);
         }
         SimFaultKind::Reset => {
-            let (deadline, reset_interval) = (
-                Instant::now() + fault.duration,
-                Duration::from_millis(3 + fault.random_parameter % 60),
-            );
+            let deadline = Instant::now() + fault.duration;
+            let reset_interval = Duration::from_millis(3 + fault.random_parameter % 60);
             while Instant::now() < deadline {
                 faults::reset_connections(machine);
                 sleep(reset_interval).await;

@@ -221,7 +221,8 @@ fn run_seeds(arguments: &Arguments) -> Result<bool> {
              may differ"
         );
     }
-    let (started_at, cpus) = (Instant::now(), CpuList::from_affinity_mask());
+    let started_at = Instant::now();
+    let cpus = CpuList::from_affinity_mask();
     let spawn_seed = |seed, cpu_index, trace_path| {
         cpus.pin_current_thread(cpu_index);
         SeedProcess::start(arguments, seed, trace_path)
@@ -232,7 +233,8 @@ fn run_seeds(arguments: &Arguments) -> Result<bool> {
         spawn_seed(first_seed, 1, None)?,
     ];
     let [first_result, second_result] = first_seed_processes.map(SeedProcess::wait);
-    let (first_outcome, second_outcome) = (first_result?, second_result?);
+    let first_outcome = first_result?;
+    let second_outcome = second_result?;
     if first_outcome.syscall_digest != second_outcome.syscall_digest {
         bail!(
             "two runs of seed {first_seed} gave different digests ({} and {}): the simulation is not \
@@ -245,7 +247,8 @@ fn run_seeds(arguments: &Arguments) -> Result<bool> {
         "two runs of the first seed match: {}",
         first_outcome.syscall_digest
     );
-    let (mut failed_count, mut incomplete_count) = (0, 0);
+    let mut failed_count = 0;
+    let mut incomplete_count = 0;
     let mut report_outcome = |outcome: Result<SeedOutcome>| match outcome {
         Ok(outcome) => {
             println!("{}", outcome.report);
@@ -257,12 +260,14 @@ fn run_seeds(arguments: &Arguments) -> Result<bool> {
         }
     };
     report_outcome(Ok(first_outcome));
-    let (next_seed, end_seed) = (AtomicU64::new(first_seed + 1), first_seed + arguments.seeds);
+    let next_seed = AtomicU64::new(first_seed + 1);
+    let end_seed = first_seed + arguments.seeds;
     std::thread::scope(|scope| {
         let (outcome_sender, outcome_receiver) = mpsc::channel();
         for cpu_index in 0..arguments.jobs.map_or(cpus.count(), usize::from) {
-            let (outcome_sender, next_seed, spawn_seed) =
-                (outcome_sender.clone(), &next_seed, &spawn_seed);
+            let outcome_sender = outcome_sender.clone();
+            let next_seed = &next_seed;
+            let spawn_seed = &spawn_seed;
             scope.spawn(move || {
                 let seeds = std::iter::repeat_with(|| next_seed.fetch_add(1, Ordering::Relaxed));
                 for seed in seeds.take_while(|seed| *seed < end_seed) {
@@ -275,7 +280,8 @@ fn run_seeds(arguments: &Arguments) -> Result<bool> {
         drop(outcome_sender);
         outcome_receiver.into_iter().for_each(&mut report_outcome);
     });
-    let (seed_count, elapsed_seconds) = (arguments.seeds, started_at.elapsed().as_secs());
+    let seed_count = arguments.seeds;
+    let elapsed_seconds = started_at.elapsed().as_secs();
     println!(
         "{seed_count} seeds in {elapsed_seconds} s: {failed_count} violated an invariant, {incomplete_count} did not finish"
     );

@@ -165,8 +165,8 @@ impl fmt::Display for Fault {
         let kind_name = possible_value
             .as_ref()
             .map_or("", |possible_value| possible_value.get_name());
-        let (start_seconds, duration_seconds) =
-            (self.start_offset.as_secs_f64(), self.duration.as_secs_f64());
+        let start_seconds = self.start_offset.as_secs_f64();
+        let duration_seconds = self.duration.as_secs_f64();
         write!(
             f,
             "{kind_name} of machine {} at {start_seconds:.3} s for {duration_seconds:.3} s",
@@ -238,7 +238,8 @@ fn parse_explicit_fault(kind: SimFaultKind, machine_and_times: &str) -> Option<F
     let (machine_text, times) = machine_and_times.split_once(':')?;
     let (start_text, duration_text) = times.split_once('+')?;
     let parse_millis = |text: &str| text.parse().ok().map(Duration::from_millis);
-    let (start_offset, duration) = (parse_millis(start_text)?, parse_millis(duration_text)?);
+    let start_offset = parse_millis(start_text)?;
+    let duration = parse_millis(duration_text)?;
     Some(Fault {
         start_offset,
         duration,

@@ -62,11 +62,12 @@ fn copy_durably(source_path: &Path, destination_path: &Path) -> io::Result<()> {
         }
         return File::open(destination_path)?.sync_all();
     }
-    let (source_file, destination_file) =
-        (File::open(source_path)?, File::create(destination_path)?);
+    let source_file = File::open(source_path)?;
+    let destination_file = File::create(destination_path)?;
     destination_file.set_len(file_metadata.len())?;
     let zeros = vec![0; 64 << 10];
-    let (mut buffer, mut offset) = (zeros.clone(), 0);
+    let mut buffer = zeros.clone();
+    let mut offset = 0;
     while let bytes_read @ 1.. = source_file.read_at(&mut buffer, offset)? {
         if buffer[..bytes_read] != zeros[..bytes_read] {
             destination_file.write_all_at(&buffer[..bytes_read], offset)?;
@@ -87,7 +88,8 @@ pub async fn panic_raft_cores(cluster: &Cluster, machine: MachineId) -> Result<(
 /// Moves a metadata group to a replica that does not host it, and waits for the move to finish.
 /// `random_value` selects the group. Does nothing if another move is in progress.
 pub async fn move_group(cluster: &Cluster, metadata: &Metadata, random_value: u64) -> Result<()> {
-    let (group_ids, deadline) = (metadata.index_groups(), Instant::now() + MOVE_TIMEOUT);
+    let group_ids = metadata.index_groups();
+    let deadline = Instant::now() + MOVE_TIMEOUT;
     let group = *group_ids
         .get(random_value as usize % group_ids.len().max(1))
         .context("there is no metadata group to move")?;

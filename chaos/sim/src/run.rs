@@ -105,7 +105,8 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
         Cluster::start(options.cluster_size, options.time_scale, server_options).await?;
     let cluster = Rc::new(cluster);
     let server_exits = Rc::new(RefCell::new(Vec::new()));
-    let (supervised_cluster, supervisor_exit_log) = (Rc::clone(&cluster), Rc::clone(&server_exits));
+    let supervised_cluster = Rc::clone(&cluster);
+    let supervisor_exit_log = Rc::clone(&server_exits);
     tokio::task::spawn_local(async move {
         supervised_cluster
             .restart_exited_servers(&supervisor_exit_log)
@@ -115,8 +116,8 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     let mut batch_endpoints = endpoints.clone();
     if options.use_versioned_bucket {
         for (endpoint, rdma_address) in batch_endpoints.iter_mut().zip(cluster.rdma_endpoints()) {
-            let (name, version_registry) =
-                (endpoint.name.clone(), endpoint.version_registry.clone());
+            let name = endpoint.name.clone();
+            let version_registry = endpoint.version_registry.clone();
             *endpoint = Endpoint::open(name, &rdma_address, version_registry).await?;
         }
     }
@@ -132,12 +133,14 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     if options.use_remotes {
         let gateway = cluster.machines_with_role(Role::Gateway).next();
         let config_path = cluster.config_path(gateway.context("the cluster has no gateway")?);
-        let (section, urls) = (Cluster::read_cluster_section()?, cluster.s3_endpoints());
+        let section = Cluster::read_cluster_section()?;
+        let urls = cluster.s3_endpoints();
         remote_workload =
             Some(RemoteWorkload::start(&section, &config_path, &urls, SERVER_PORT, seed).await?);
     }
     kernel::trace_message("the cluster is up; starting the load");
-    let (history_recorder, load_start) = (HistoryRecorder::default(), Instant::now());
+    let history_recorder = HistoryRecorder::default();
+    let load_start = Instant::now();
     let mut client_tasks = JoinSet::new();
     let client_endpoints = endpoints
         .iter()
@@ -168,7 +171,8 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
         expiry::put_lifecycle_rule(&s3_address).await?;
         lifecycle_day_task.spawn_local(expiry::advance_days(metadata.clone()));
     }
-    let (mut permission_tasks, mut object_handle_tasks) = (JoinSet::new(), JoinSet::new());
+    let mut permission_tasks = JoinSet::new();
+    let mut object_handle_tasks = JoinSet::new();
     if options.use_versioned_bucket {
         let s3_addresses = || cluster.s3_endpoints();
         let s3_and_rdma_addresses = s3_addresses().into_iter().zip(cluster.rdma_endpoints());
@@ -405,7 +409,8 @@ fn are_all_uncollected_garbage(violations: &[Violation]) -> bool {
 /// for each gateway.
 async fn open_endpoints(cluster: &Cluster, use_versioned_bucket: bool) -> Result<Vec<Endpoint>> {
     let (access_key, secret_key) = tenfour_chaos::cluster::ROOT_CREDENTIALS;
-    let (version_registry, mut endpoints) = (VersionRegistry::default(), Vec::new());
+    let version_registry = VersionRegistry::default();
+    let mut endpoints = Vec::new();
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
     for (gateway_number, s3_address) in (1..).zip(cluster.s3_endpoints()) {
         loop {

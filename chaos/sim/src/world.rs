@@ -211,12 +211,10 @@ fn format_summary(
         for record in
             &earlier_records[earlier_records.len().saturating_sub(PRINTED_OPERATIONS_MAX)..]
         {
-            let (start_us, end_us, client_id, endpoint) = (
-                record.start_us,
-                record.end_us,
-                record.client,
-                &record.endpoint,
-            );
+            let start_us = record.start_us;
+            let end_us = record.end_us;
+            let client_id = record.client;
+            let endpoint = &record.endpoint;
             let _ = writeln!(
                 summary,
                 "    {start_us:>9} - {end_us:>9} client {client_id} {endpoint}: {:?} -> {:?}",

@@ -120,7 +120,8 @@ pub async fn verify_all_data_readable(
     history_recorder: &HistoryRecorder,
     seed: u64,
 ) -> (usize, Vec<Violation>) {
-    let (mut successful_read_count, mut violations) = (0, Vec::new());
+    let mut successful_read_count = 0;
+    let mut violations = Vec::new();
     let pass_deadline = Instant::now() + RECOVERY_TIMEOUT;
     for (endpoint_index, endpoint) in (0..).zip(endpoints) {
         let mut reader = WorkloadClient::new(

@@ -276,7 +276,8 @@ pub async fn wait_for_convergence_via(
 /// Describes the outstanding repair work, if there is any.
 async fn describe_pending_repair(gateway: &Gateway) -> Result<Option<String>> {
     let StripeTable { map, rows } = StripeTable::read(gateway.metadata()).await?;
-    let (healthy_group_count, total_group_count) = (map.healthy_group_count(), map.groups.len());
+    let healthy_group_count = map.healthy_group_count();
+    let total_group_count = map.groups.len();
     if healthy_group_count < total_group_count {
         return Ok(Some(format!(
             "only {healthy_group_count} of {total_group_count} placement groups have all 14 disks available"
@@ -293,11 +294,9 @@ async fn describe_pending_repair(gateway: &Gateway) -> Result<Option<String>> {
         return Ok(None);
     }
 
-    let (intact_stripe_count, total_stripe_count, max_missing_shards) = (
-        shard_stats.full_width_stripe_count,
-        shard_stats.stripe_count,
-        shard_stats.max_missing_shards,
-    );
+    let intact_stripe_count = shard_stats.full_width_stripe_count;
+    let total_stripe_count = shard_stats.stripe_count;
+    let max_missing_shards = shard_stats.max_missing_shards;
     Ok(Some(format!(
         "{intact_stripe_count} of {total_stripe_count} stripes have all shards intact; the most degraded \
          stripe is missing {max_missing_shards} shards"

@@ -187,12 +187,11 @@ fn build_report(
 impl fmt::Display for DiskReport {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let to_mib = |bytes: u64| bytes >> 20;
-        let (total_stripe_count, intact_stripe_count, orphan_count) = (
-            self.stripe_count,
-            self.intact_stripe_count,
-            self.orphan_count,
-        );
-        let (total_mib, orphaned_mib) = (to_mib(self.total_bytes), to_mib(self.orphan_bytes));
+        let total_stripe_count = self.stripe_count;
+        let intact_stripe_count = self.intact_stripe_count;
+        let orphan_count = self.orphan_count;
+        let total_mib = to_mib(self.total_bytes);
+        let orphaned_mib = to_mib(self.orphan_bytes);
         write!(
             formatter,
             "on disk: {intact_stripe_count} of {total_stripe_count} stripes intact; {orphan_count} orphaned shards occupy \
@@ -205,8 +204,8 @@ impl DiskReport {
     pub fn violations(&self, forbid_orphans: bool) -> Vec<Violation> {
         let mut violations = Vec::new();
         if self.intact_stripe_count < self.stripe_count {
-            let (intact_stripe_count, total_stripe_count) =
-                (self.intact_stripe_count, self.stripe_count);
+            let intact_stripe_count = self.intact_stripe_count;
+            let total_stripe_count = self.stripe_count;
             let text = format!(
                 "only {intact_stripe_count} of {total_stripe_count} stripes are intact on disk; {}",
                 self.shard_problems.join("; ")
@@ -285,10 +284,8 @@ fn parse_segment_records(
     let Some(segment_header) = headers_of_this_disk.max_by_key(|header| header.order) else {
         return;
     };
-    let (mut next_offset, mut last_sequence) = (
-        FIRST_RECORD_OFFSET as usize,
-        segment_header.min_sequence.checked_sub(1),
-    );
+    let mut next_offset = FIRST_RECORD_OFFSET as usize;
+    let mut last_sequence = segment_header.min_sequence.checked_sub(1);
     while let Some(raw_record) = segment_contents
         .get(next_offset..)
         .filter(|rest| rest.len() >= BLOCK_BYTES)

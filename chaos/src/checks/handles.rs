@@ -274,7 +274,8 @@ impl HandleHolder<'_> {
         // A paused or partitioned gateway cannot revoke handles, so count only the time during
         // which the gateway denies requests.
         for _ in 0..REVOCATION_PAUSE_COUNT {
-            let (bucket, options) = (session.root_s3_client.bucket(), GetOptions::default());
+            let bucket = session.root_s3_client.bucket();
+            let options = GetOptions::default();
             let result = session
                 .holder_client
                 .head_object(bucket, key, &options)
@@ -317,10 +318,8 @@ impl HandleHolder<'_> {
 /// `kept/`. The policy also grants `s3:ListBucket`, so that a missing key is not reported as
 /// `AccessDenied`.
 async fn allow_reads_only_of(root_s3_client: &S3, key: &str) -> Result<()> {
-    let (bucket_arn, user_name) = (
-        format!("arn:aws:s3:::{}", root_s3_client.bucket()),
-        HOLDER_CREDENTIALS.0,
-    );
+    let bucket_arn = format!("arn:aws:s3:::{}", root_s3_client.bucket());
+    let user_name = HOLDER_CREDENTIALS.0;
     let policy = serde_json::json!({
         "Version": "2012-10-17",
         "Statement": [{

@@ -198,13 +198,13 @@ pub async fn sample_health_reports(
     let mut samples = Vec::new();
     let mut earlier_table = StripeTable::read(metadata).await.ok();
     while Instant::now() < deadline {
-        let (query_start_us, down_before_query) =
-            (history_recorder.now_us(), list_down_processes(cluster));
+        let query_start_us = history_recorder.now_us();
+        let down_before_query = list_down_processes(cluster);
         let health = ClusterHealth::collect(metadata, HealthTimeLimits::for_monitoring_check())
             .await
             .ok();
-        let (query_end_us, down_after_query) =
-            (history_recorder.now_us(), list_down_processes(cluster));
+        let query_end_us = history_recorder.now_us();
+        let down_after_query = list_down_processes(cluster);
         let later_table = StripeTable::read(metadata).await.ok();
         let processes_down_throughout = down_before_query
             .intersection(&down_after_query)
@@ -362,7 +362,8 @@ fn find_outage(
                 .iter()
                 .filter(|put| is_unexplained_failure(put))
                 .collect();
-            let (first_failure, last_failure) = (failed_puts.first()?, failed_puts.last()?);
+            let first_failure = failed_puts.first()?;
+let last_failure = failed_puts.last()?;
             let duration_us = last_failure.start_us.saturating_sub(first_failure.end_us);
             let text = format!(
                 "the cluster's health was reported as ok while all {} PUTs in {} s failed; the first failure was {:?}",
@@ -389,7 +390,8 @@ pub async fn verify_claimed_tolerance(
     seed: u64,
 ) -> Result<Vec<String>> {
     let (node_count, replica_count) = wait_for_claimed_tolerance(metadata).await?;
-    let (pids_by_name, mut rng) = (cluster.running_pids(), StdRng::seed_from_u64(seed ^ 0xd211));
+    let pids_by_name = cluster.running_pids();
+    let mut rng = StdRng::seed_from_u64(seed ^ 0xd211);
     let mut victims = Vec::new();
     for (name_prefix, count) in [("node-", node_count), ("meta-", replica_count)] {
         victims.extend(

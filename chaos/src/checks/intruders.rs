@@ -133,10 +133,8 @@ impl Intruder {
         secret_key: &str,
         send_delay: Duration,
     ) {
-        let (key, credentials) = (
-            self.random_key(),
-            Credentials::new(ROOT_CREDENTIALS.0, secret_key),
-        );
+        let key = self.random_key();
+        let credentials = Credentials::new(ROOT_CREDENTIALS.0, secret_key);
         let url_lifetime = Duration::from_secs(if send_delay.is_zero() { 60 } else { 1 });
         let method = *["GET", "PUT", "DELETE"]
             .choose(&mut self.rng)
@@ -184,10 +182,8 @@ impl Intruder {
     /// Starts a PUT, and disconnects before the body is complete. The object must never appear.
     async fn start_and_abort_upload(&mut self) {
         self.last_upload_sequence += 1;
-        let (key, object_size) = (
-            self.random_key(),
-            self.rng.random_range(1000..ABORTED_UPLOAD_BYTES_MAX),
-        );
+        let key = self.random_key();
+        let object_size = self.rng.random_range(1000..ABORTED_UPLOAD_BYTES_MAX);
         let value = Value::new(self.client_id, self.last_upload_sequence, object_size);
         self.version_registry.register(&key, value, value.etag());
         let url = self

@@ -84,7 +84,8 @@ pub fn check_linearizability(records: &[&OperationRecord]) -> LinearizabilityVer
     }
     // At equal timestamps, requests sort before responses, so such operations count as concurrent.
     request_and_response_events.sort_unstable();
-    let (mut pending_op_indexes, mut completed_op_indexes) = (BTreeSet::new(), BTreeSet::new());
+    let mut pending_op_indexes = BTreeSet::new();
+    let mut completed_op_indexes = BTreeSet::new();
     let mut states = HashSet::from([SearchState {
         register_value: None,
         applied_op_indexes: BTreeSet::new(),
@@ -526,7 +527,9 @@ fn remove_dominated_states(
 }
 
 fn placeholder_record() -> OperationRecord {
-    let (endpoint, key, outcome) = (String::new(), String::new(), Outcome::Rejected);
+    let endpoint = String::new();
+    let key = String::new();
+    let outcome = Outcome::Rejected;
     OperationRecord {
         client: 0,
         endpoint,

@@ -99,7 +99,8 @@ impl ElectionMonitor {
                     .entry((group_status.group, group_status.term))
                     .or_insert(leader_id);
                 if first_leader_id != leader_id {
-                    let (group_id, term) = (group_status.group, group_status.term);
+                    let group_id = group_status.group;
+                    let term = group_status.term;
                     let text = format!(
                         "{group_id} had two leaders in term {term}: replicas {first_leader_id} and \
                          {leader_id}"
@@ -120,7 +121,8 @@ impl ElectionMonitor {
 pub async fn compare_replica_states(metadata: &Metadata, replica_count: usize) -> Vec<Violation> {
     let mut violations = Vec::new();
     for group_id in std::iter::once(MetaGroupId(0)).chain(metadata.index_groups()) {
-        let (started_at, mut attempt_count) = (Instant::now(), 0);
+        let started_at = Instant::now();
+        let mut attempt_count = 0;
         let problem_text = loop {
             let replica_digests = metadata.table_digests(group_id).await;
             attempt_count += 1;

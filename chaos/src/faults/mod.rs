@@ -88,10 +88,8 @@ pub async fn inject_faults(
 ) -> Vec<InjectedFault> {
     let started_at = Instant::now();
     let mut rng = StdRng::seed_from_u64(seed ^ 0xb175);
-    let (is_cluster_small, shard_fault_mutex) = (
-        is_small_cluster(metadata.map().nodes.len()),
-        &Mutex::new(()),
-    );
+    let is_cluster_small = is_small_cluster(metadata.map().nodes.len());
+    let shard_fault_mutex = &Mutex::new(());
     let injection_futures = planned_faults
         .into_iter()
         .enumerate()
@@ -519,7 +517,9 @@ mod tests {
                 lease: LeaseId(1),
                 counter: 1,
             };
-            let (digests, group, epoch) = ([Digest([0; 16]); 14], PlacementGroupId(0), Epoch(1));
+            let digests = [Digest([0; 16]); 14];
+            let group = PlacementGroupId(0);
+            let epoch = Epoch(1);
             let row = StripeRow {
                 id,
                 group,

@@ -66,8 +66,8 @@ async fn proxy_connection(mut client_stream: TcpStream, gateway_address: String,
         return;
     };
     let response_rng = StdRng::seed_from_u64(rng.random());
-    let ((from_client, to_client), (from_gateway, to_gateway)) =
-        (client_stream.split(), gateway_stream.split());
+    let (from_client, to_client) = client_stream.split();
+    let (from_gateway, to_gateway) = gateway_stream.split();
     tokio::select! {
         () = forward_with_faults(from_client, to_gateway, rng, true) => {}
         () = forward_with_faults(from_gateway, to_client, response_rng, false) => {}

@@ -107,10 +107,8 @@ impl SimulatedHosts {
         host_number: u32,
         environment: &[(&str, &str)],
     ) -> Result<()> {
-        let (name, is_first_boot) = (
-            host_name(host_number),
-            !self.processes_by_host.contains_key(&host_number),
-        );
+        let name = host_name(host_number);
+        let is_first_boot = !self.processes_by_host.contains_key(&host_number);
         let roles: &[&str] = if host_number <= INITIAL_HOST_COUNT {
             &["meta", "node", "gateway"]
         } else {
@@ -176,7 +174,8 @@ impl SimulatedHosts {
     }
 
     fn config_toml(&self, host_number: u32, role: &str, is_first_boot: bool) -> String {
-        let (address, root_dir) = (self.addresses[&host_number], self.dir.display());
+        let address = self.addresses[&host_number];
+        let root_dir = self.dir.display();
         let host_dir = format!("{root_dir}/{}", host_name(host_number));
         let mut lines = Vec::new();
         match role {

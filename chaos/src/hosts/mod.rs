@@ -176,7 +176,8 @@ async fn wait_until_healthy(metadata: &Metadata) -> Result<String> {
     let check_health = async || {
         let health =
             ClusterHealth::collect(metadata, HealthTimeLimits::for_monitoring_check()).await?;
-        let (verdict, map) = (Verdict::new(&health), &health.status.map);
+        let verdict = Verdict::new(&health);
+        let map = &health.status.map;
         let is_rebalanced = map.moving_slot_count() + pending_slot_move_count(map) == 0;
         let tolerates_node_failure = health
             .tolerance
@@ -254,10 +255,8 @@ impl Workload {
             } else {
                 size
             };
-            let (key, body) = (
-                format!("object-{object_number}"),
-                Pattern::new(object_number, size),
-            );
+            let key = format!("object-{object_number}");
+            let body = Pattern::new(object_number, size);
             let try_put = async || {
                 Ok(self
                     .live_gateway_client(object_number)

@@ -73,7 +73,8 @@ impl DirectReader {
         }
         put_objects(&client, BUCKET, OBJECT_COUNT, OBJECT_BYTES).await?;
         for attempt_index in 0_u64.. {
-            let (buffer, options) = (client.buffer(BUFFER_BYTES).await?, GetOptions::default());
+            let buffer = client.buffer(BUFFER_BYTES).await?;
+            let options = GetOptions::default();
             // Rotate through the objects. Once the gateway has sent an object twice, it serves that
             // object from its cache instead of directly.
             let key = (attempt_index % OBJECT_COUNT).to_string();
@@ -207,7 +208,8 @@ pub(crate) async fn put_objects(
     for object_number in 0..object_count {
         let mut body = client.buffer(object_bytes).await?;
         object_content(object_number, object_bytes).copy_to(&mut body);
-        let (key, options) = (object_number.to_string(), PutOptions::default());
+        let key = object_number.to_string();
+        let options = PutOptions::default();
         client
             .put_object(bucket, &key, &body.freeze(), &options)
             .await?;

@@ -105,10 +105,8 @@ pub fn possible_expirations(
         if is_overwritten_before(record, earliest_expiry_us) {
             return None;
         }
-        let (action, outcome) = (
-            Action::Expire(record.action.added_version()?),
-            Outcome::Unknown(String::new()),
-        );
+        let action = Action::Expire(record.action.added_version()?);
+        let outcome = Outcome::Unknown(String::new());
         Some(OperationRecord {
             action,
             start_us: earliest_expiry_us,

@@ -137,7 +137,8 @@ impl AdminClient<'_> {
 
     /// Enables or disables the guest. Returns whether the change was acknowledged.
     async fn set_guest_enabled(&mut self, guest_number: u32, is_enabled: bool) -> bool {
-        let (access_key, start_us) = (guest_name(guest_number), self.recorder.now_us());
+        let access_key = guest_name(guest_number);
+        let start_us = self.recorder.now_us();
         let user = User {
             access_key: access_key.clone(),
             secret_key: GUEST_SECRET_KEY.to_owned(),

@@ -98,7 +98,8 @@ impl RemoteWorkload {
         }
         for index in 0..IMPORTED_KEY_COUNT {
             for _ in 0..workload.rng.random_range(1..=3) {
-                let (key, content) = (key_name(index), workload.random_content());
+                let key = key_name(index);
+                let content = workload.random_content();
                 workload.write(IMPORT_SOURCE, &key, &content).await?;
                 workload
                     .source_histories
@@ -175,10 +176,8 @@ impl RemoteWorkload {
 
     async fn use_buckets(&mut self, pause: Duration) {
         sleep(pause).await;
-        let (key, content) = (
-            key_name(self.rng.random_range(0..REPLICATED_KEY_COUNT)),
-            self.random_content(),
-        );
+        let key = key_name(self.rng.random_range(0..REPLICATED_KEY_COUNT));
+        let content = self.random_content();
         // Whatever the outcome, the replica must end up with the versions that this bucket has.
         drop(self.write(REPLICATED, &key, &content).await);
         // Leave the odd keys to the background copy.

@@ -47,7 +47,8 @@ pub async fn run_retrying_client(
             client.perform_and_record(&key, action.clone()).await
         {
             if started_at.elapsed() >= RETRY_TIMEOUT {
-                let (action_name, endpoint_name) = (action.kind_name(), &client.endpoint.name);
+                let action_name = action.kind_name();
+                let endpoint_name = &client.endpoint.name;
                 stats.failure_messages.push(format!(
                     "{action_name} {key} via endpoint {endpoint_name}: {reason}"
                 ));

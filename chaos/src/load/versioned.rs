@@ -208,10 +208,8 @@ impl VersionedBucketClient {
             Ok(response) => response,
             Err(error) => return classify_read_error(&error, version),
         };
-        let (etag, content_length) = (
-            response.header("etag").and_then(parse_etag),
-            response.header("content-length"),
-        );
+        let etag = response.header("etag").and_then(parse_etag);
+        let content_length = response.header("content-length");
         let (Some(etag), Some(size)) = (etag, content_length.and_then(|size| size.parse().ok()))
         else {
             return Outcome::Wrong("the read's response has no ETag or Content-Length".to_owned());
@@ -435,7 +433,8 @@ fn first_element_text<'a>(xml: &'a str, element_name: &str) -> Option<&'a str> {
 
 /// Returns the text between the start and end tags of every element with this name.
 fn all_element_texts<'a>(xml: &'a str, element_name: &str) -> Vec<&'a str> {
-    let (start_tag, end_tag) = (format!("<{element_name}>"), format!("</{element_name}>"));
+    let start_tag = format!("<{element_name}>");
+    let end_tag = format!("</{element_name}>");
     xml.split(&start_tag)
         .skip(1)
         .filter_map(|rest| rest.split_once(&end_tag).map(|(element, _)| element))

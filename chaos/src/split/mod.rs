@@ -120,10 +120,8 @@ pub async fn run_split_test(arguments: SplitArguments) -> Result<usize> {
         fill_time.as_secs_f64()
     );
 
-    let (recorder, start_unix_time) = (
-        HistoryRecorder::default(),
-        SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?,
-    );
+    let recorder = HistoryRecorder::default();
+    let start_unix_time = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?;
     let mut cluster = Cluster::start(&run_dir, &options).await?;
     let split_result = LocalSet::new()
         .run_until(split_and_verify(
@@ -173,7 +171,8 @@ async fn create_synthetic_objects(
     let mut cluster = Cluster::start(dir, options).await?;
     let objects = SyntheticObjects::create(&cluster, object_count).await;
     cluster.stop().await?;
-    let (objects, cluster_dir) = (objects?, cluster.dir.clone());
+    let objects = objects?;
+    let cluster_dir = cluster.dir.clone();
     let fill_task = tokio::task::spawn_blocking(move || {
         tables::fill_replica_tables(&cluster_dir, &objects).map(|()| objects)
     });

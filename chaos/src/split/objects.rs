@@ -161,11 +161,9 @@ impl SyntheticObjects {
             ]),
             body: Body::Extents(Vec::new()),
         };
-        let (bucket, key, precondition) = (
-            self.bucket_id,
-            ObjectKey::new(&object_key(object_number))?,
-            Precondition::None,
-        );
+        let bucket = self.bucket_id;
+        let key = ObjectKey::new(&object_key(object_number))?;
+        let precondition = Precondition::None;
         let command = IndexCommand::PutObject {
             bucket,
             key,

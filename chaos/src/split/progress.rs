@@ -57,7 +57,8 @@ impl SplitProgress {
         should_kill_leaders: bool,
         timeout: Duration,
     ) -> Result<Self> {
-        let (mut progress, started_at) = (Self::default(), Instant::now());
+        let mut progress = Self::default();
+        let started_at = Instant::now();
         let mut last_poll_at = started_at;
         loop {
             let split_status_result = splitting::fetch_split_status(metadata_client).await;
@@ -209,7 +210,9 @@ mod tests {
         assert!(progress.is_leader_kill_due(&split_in_phase(SplitPhase::Copying, &[2])));
         progress.add_phase_time(SplitPhase::Copying, COPY_PHASE_KILL_DELAY);
         assert!(progress.is_leader_kill_due(&split_in_phase(SplitPhase::Copying, &[])));
-        let (kind, victim, note) = (FaultKind::KillMeta, "meta-1".to_owned(), String::new());
+        let kind = FaultKind::KillMeta;
+        let victim = "meta-1".to_owned();
+        let note = String::new();
         progress.leader_kills.push(InjectedFault {
             kind,
             victim,

@@ -40,10 +40,8 @@ pub(super) fn replica_dirs(cluster_dir: &Path) -> Vec<PathBuf> {
 pub(super) fn check_free_space(dir: &Path, object_count: u64) -> Result<()> {
     let fs_stat =
         rustix::fs::statvfs(dir).with_context(|| format!("failed to stat {}", dir.display()))?;
-    let (free_bytes, required_bytes) = (
-        fs_stat.f_bavail.saturating_mul(fs_stat.f_frsize),
-        object_count * DISK_BYTES_PER_OBJECT + BASE_DISK_BYTES,
-    );
+    let free_bytes = fs_stat.f_bavail.saturating_mul(fs_stat.f_frsize);
+    let required_bytes = object_count * DISK_BYTES_PER_OBJECT + BASE_DISK_BYTES;
     if free_bytes < required_bytes {
         let path = dir.display();
         bail!(
@@ -70,12 +68,11 @@ pub(super) fn fill_replica_tables(cluster_dir: &Path, objects: &SyntheticObjects
         .context("the cluster has no metadata replicas")?;
     let source_replica_dir = remaining_replica_dirs.swap_remove(source_replica_index);
 
-    let (mut group, started_at, mut stored_count) =
-        (ObjectGroup::open(&source_replica_dir)?, Instant::now(), 0);
-    let (mut object_numbers, mut batch) = (
-        objects.object_numbers().peekable(),
-        Vec::with_capacity(PUTS_PER_BATCH + 1),
-    );
+    let mut group = ObjectGroup::open(&source_replica_dir)?;
+    let started_at = Instant::now();
+    let mut stored_count = 0;
+    let mut object_numbers = objects.object_numbers().peekable();
+    let mut batch = Vec::with_capacity(PUTS_PER_BATCH + 1);
     while let Some(object_number) = object_numbers.next() {
         batch.push(objects.put_command(object_number)?);
         stored_count += 1;
@@ -84,10 +81,8 @@ pub(super) fn fill_replica_tables(cluster_dir: &Path, objects: &SyntheticObjects
         }
         batch.push(objects.watermark_command(object_number));
         group.apply_commands(&batch)?;
-        let (count_before_batch, objects_per_progress_report) = (
-            stored_count + 1 - batch.len() as u64,
-            objects.object_count / PROGRESS_REPORT_COUNT,
-        );
+        let count_before_batch = stored_count + 1 - batch.len() as u64;
+        let objects_per_progress_report = objects.object_count / PROGRESS_REPORT_COUNT;
         if objects_per_progress_report > 0
             && count_before_batch / objects_per_progress_report
                 < stored_count / objects_per_progress_report

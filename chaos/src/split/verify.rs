@@ -40,8 +40,9 @@ pub(super) async fn verify_objects_after_split(
             .iter()
             .map(|group_id| count_listed_objects(metadata_client, *group_id, objects)),
     );
-    let (mut total_listed_count, mut object_counts_by_group, mut violations) =
-        (0, BTreeMap::new(), Vec::new());
+    let mut total_listed_count = 0;
+    let mut object_counts_by_group = BTreeMap::new();
+    let mut violations = Vec::new();
     for (group_id, (listed_count, misplaced_key)) in group_ids.iter().zip(listings_future.await?) {
         let usage_object_count =
             query_usage_object_count(metadata_client, *group_id, objects).await?;
@@ -82,9 +83,10 @@ async fn count_listed_objects(
     group_id: MetaGroupId,
     objects: &SyntheticObjects,
 ) -> Result<(u64, Option<String>)> {
-    let (group_by_key_slot, mut last_listed_key) =
-        (metadata_client.config().key_slot_owners.clone(), None);
-    let (mut listed_count, mut misplaced_key) = (0, None);
+    let group_by_key_slot = metadata_client.config().key_slot_owners.clone();
+    let mut last_listed_key = None;
+    let mut listed_count = 0;
+    let mut misplaced_key = None;
     loop {
         let request = ListRequest {
             bucket: objects.bucket_id,
@@ -185,10 +187,8 @@ async fn verify_sampled_objects(
         let first_number = number - number % OBJECT_NUMBERS_PER_PREFIX;
         let existing_numbers = (first_number..first_number + OBJECT_NUMBERS_PER_PREFIX)
             .filter(|number| objects.contains(*number));
-        let (expected_keys, mut prefix) = (
-            existing_numbers.map(object_key).collect::<Vec<_>>(),
-            object_key(first_number),
-        );
+        let expected_keys = existing_numbers.map(object_key).collect::<Vec<_>>();
+        let mut prefix = object_key(first_number);
         prefix.truncate(prefix.len() - 2);
         let listing = next_client()?.list(&prefix, None, None).await?;
         let listed_keys: Vec<String> = listing.objects.into_iter().map(|(key, _)| key).collect();

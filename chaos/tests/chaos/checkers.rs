@@ -639,7 +639,8 @@ fn version_listing_must_be_complete() {
         put_version(3, (40, 50)),
         remove_version(numbered_value(1), (60, 70), Outcome::Done),
     ];
-    let (delete_marker, newest_version) = (Value::delete_marker(1, 2), numbered_value(3));
+    let delete_marker = Value::delete_marker(1, 2);
+    let newest_version = numbered_value(3);
     let history_with_version_listing = |entries: &[(Value, bool)], interval| {
         let entries = entries.iter().map(|(version, is_latest)| ListedVersion {
             key: "version/0".to_owned(),
@@ -804,7 +805,8 @@ fn non_owner_access_follows_bucket_policy() {
             outcome,
         )
     };
-    let (read_operation, write_operation) = (VisitorOperation::Read(0), VisitorOperation::Write(1));
+    let read_operation = VisitorOperation::Read(0);
+    let write_operation = VisitorOperation::Write(1);
     let policy_changes = [
         policy_change(&[read_operation], (0, 10), Outcome::Done),
         policy_change(
@@ -930,10 +932,8 @@ fn simulate_register(steps_by_client: &[Vec<ClientStep>]) -> Vec<OperationRecord
         {
             value_number += 1;
             let start_us = client_time_us + pause_us;
-            let (effect_time_us, end_us) = (
-                start_us + effect_delay_us,
-                start_us + effect_delay_us + response_delay_us,
-            );
+            let effect_time_us = start_us + effect_delay_us;
+            let end_us = start_us + effect_delay_us + response_delay_us;
             client_time_us = end_us + 1;
             let is_response_lost = response_mode < 3 && operation_type < 5;
             // If the response is lost, the write may take effect late or never. See `ClientStep`.
@@ -952,7 +952,8 @@ fn simulate_register(steps_by_client: &[Vec<ClientStep>]) -> Vec<OperationRecord
         }
     }
     operations.sort_by_key(|(effect_time_us, number, ..)| (*effect_time_us, *number));
-    let (mut register_value, mut last_written_value_number) = (None, 1);
+    let mut register_value = None;
+    let mut last_written_value_number = 1;
     let mut history = Vec::new();
     for (effect_time_us, value_number, operation_type, interval, is_response_lost) in operations {
         let condition = match operation_type {
@@ -1001,10 +1002,8 @@ fn simulate_versioned_key(steps_by_client: &[Vec<ClientStep>]) -> Vec<OperationR
         for &(operation_type, pause_us, effect_delay_us, response_delay_us, response_mode) in steps
         {
             value_number += 1;
-            let (start_us, end_us) = (
-                client_time_us + pause_us,
-                client_time_us + pause_us + effect_delay_us + response_delay_us,
-            );
+            let start_us = client_time_us + pause_us;
+            let end_us = client_time_us + pause_us + effect_delay_us + response_delay_us;
             client_time_us = end_us + 1;
             let effect_time_us = match response_mode {
                 0 if operation_type < 6 => None,
@@ -1194,8 +1193,9 @@ fn tolerance_upper_bound_accounts_for_shard_locations_and_dead_processes() {
         lease: LeaseId(1),
         counter: 1,
     };
-    let (digests, placement_group_id, epoch) =
-        ([Digest([0; 16]); 14], PlacementGroupId(0), Epoch(1));
+    let digests = [Digest([0; 16]); 14];
+    let placement_group_id = PlacementGroupId(0);
+    let epoch = Epoch(1);
     let stripe_row = StripeRow {
         id: stripe_id,
         group: placement_group_id,

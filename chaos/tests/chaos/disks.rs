@@ -101,10 +101,8 @@ fn store_shards(cluster_dir: &Path, map: &ClusterMap, stripe_ids: &[StripeId]) {
         let disk = RealDisk::open_buffered(&disk_dir).unwrap();
         let disk_store = DiskStore::create(disk, settings, Arc::new(|_| {})).unwrap();
         for stripe_id in stripe_ids {
-            let (payload, payload_offset) = (
-                shard_payload(shard_index),
-                payload_offset_bytes(PAYLOAD_BYTES),
-            );
+            let payload = shard_payload(shard_index);
+            let payload_offset = payload_offset_bytes(PAYLOAD_BYTES);
             let mut record_buffer = AlignedBuffer::zeroed(record_bytes(PAYLOAD_BYTES));
             let header = ShardHeader {
                 stripe: *stripe_id,
@@ -138,7 +136,8 @@ fn store_shards(cluster_dir: &Path, map: &ClusterMap, stripe_ids: &[StripeId]) {
 
 #[test]
 fn reports_intact_damaged_missing_and_orphaned_shards() {
-    let (cluster_dir, map) = (tempfile::tempdir().unwrap(), cluster_map());
+    let cluster_dir = tempfile::tempdir().unwrap();
+    let map = cluster_map();
     store_shards(
         cluster_dir.path(),
         &map,
@@ -205,7 +204,8 @@ fn reports_intact_damaged_missing_and_orphaned_shards() {
 
 #[test]
 fn damage_is_limited_to_one_record_and_poisoned_disks_have_no_orphans() {
-    let (cluster_dir, mut map) = (tempfile::tempdir().unwrap(), cluster_map());
+    let cluster_dir = tempfile::tempdir().unwrap();
+    let mut map = cluster_map();
     store_shards(
         cluster_dir.path(),
         &map,
@@ -214,10 +214,8 @@ fn damage_is_limited_to_one_record_and_poisoned_disks_have_no_orphans() {
     // Copy the second record's header into the first record's payload. The checker must not mistake
     // the copied header for the start of a record.
     let segment_path = cluster_dir.path().join("node-05/target/segment-00000000");
-    let (mut segment_contents, second_record_offset) = (
-        std::fs::read(&segment_path).unwrap(),
-        8192 + record_bytes(PAYLOAD_BYTES),
-    );
+    let mut segment_contents = std::fs::read(&segment_path).unwrap();
+    let second_record_offset = 8192 + record_bytes(PAYLOAD_BYTES);
     segment_contents.copy_within(
         second_record_offset..second_record_offset + 4096,
         8192 + 4096,

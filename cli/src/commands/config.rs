@@ -390,7 +390,8 @@ fn validate_all_processes(
     shared_config: &SharedConfig,
     load_options: impl Fn(&Host, &'static str) -> Result<Table>,
 ) -> Result<Vec<ProcessSummary>> {
-    let (mut processes, mut host_by_kind_and_id) = (Vec::new(), BTreeMap::new());
+    let mut processes = Vec::new();
+    let mut host_by_kind_and_id = BTreeMap::new();
     for host in &shared_config.hosts {
         let mut listen_addresses = Vec::new();
         for role in host.roles() {
@@ -439,7 +440,8 @@ fn check_config(arguments: &CheckArguments) -> Result<()> {
         host,
         json,
     } = arguments;
-    let (table, error_context) = (config::read_table(file)?, || file.display().to_string());
+    let table = config::read_table(file)?;
+    let error_context = || file.display().to_string();
     let is_in_system_config_dir =
         std::path::absolute(file)?.parent() == Path::new(config::DEFAULT_SHARED_FILE_PATH).parent();
     let wants_local_checks = *local || host.is_some();

@@ -75,7 +75,8 @@ pub async fn run(session: &Session, command: RemoteCommand) -> Result<()> {
 }
 
 async fn add_remote(session: &Session, arguments: AddArguments) -> Result<()> {
-    let (remote_name, metadata) = (&arguments.name, session.metadata().await?);
+    let remote_name = &arguments.name;
+    let metadata = session.metadata().await?;
     if metadata.refresh_level().await?.level < REMOTE_STORES_LEVEL {
         bail!(
             "remotes need feature level {REMOTE_STORES_LEVEL}: finish the upgrade first (see `tenfour admin level`)"
@@ -193,7 +194,8 @@ fn tls_error_hint(url: &str, error: &RemoteError) -> &'static str {
 
 async fn list_remotes(session: &Session) -> Result<()> {
     let config = session.metadata().await?.refresh_config().await?;
-    let (mut rows, mut json_entries) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut json_entries = Vec::new();
     for remote in Remote::list(&config) {
         let linked_bucket_names: Vec<String> = remote
             .linked_buckets(&config)

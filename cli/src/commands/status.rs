@@ -55,7 +55,8 @@ impl StatusArguments {
     /// Returns the number of failures that the cluster must tolerate to pass `--check` and
     /// `--check-disks`. Returns `None` if neither option is given.
     pub(super) fn required_tolerance(&self) -> Option<check::RequiredTolerance> {
-        let (node_failures, disk_failures) = (self.check_nodes.unwrap_or(0), self.check_disks);
+        let node_failures = self.check_nodes.unwrap_or(0);
+        let disk_failures = self.check_disks;
         self.check_nodes
             .or(disk_failures)
             .map(|_| check::RequiredTolerance {

@@ -61,10 +61,8 @@ async fn read_and_verify_batch(
     let started_at = Instant::now();
     let (buffer, batch_result) = client.get_many(bucket, &get_requests, buffer).await;
     let elapsed_ms = started_at.elapsed().as_secs_f64() * 1e3;
-    let (batch, buffer) = (
-        batch_result?,
-        buffer.context("the batch read (get_many) did not return its buffer")?,
-    );
+    let batch = batch_result?;
+    let buffer = buffer.context("the batch read (get_many) did not return its buffer")?;
     for ((get_request, result), pattern) in get_requests.iter().zip(batch.items).zip(patterns) {
         let item_result =
             result.with_context(|| format!("failed to read object {:?}", get_request.key))?;
@@ -90,7 +88,8 @@ async fn read_and_verify_ranges(
     let options = OpenOptions::default();
     let handle = client.open(bucket, &object.key, &options).await?;
     handle.load().await?;
-    let (mut range_buffer, mut read_latencies) = (vec![0; RANGE_BYTES], Vec::new());
+    let mut range_buffer = vec![0; RANGE_BYTES];
+    let mut read_latencies = Vec::new();
     for range_index in 0..RANGE_COUNT {
         let offset =
             range_index * (handle.size() / RANGE_BYTES as u64) / RANGE_COUNT * RANGE_BYTES as u64;

@@ -71,10 +71,8 @@ fn rdma_bench_compares_with_http() {
         &rdma_address,
     ];
     let cluster = TestCluster::start(&temp_dir, 1, &up_args);
-    let (data_dir, json_path) = (
-        cluster.data_dir.display().to_string(),
-        temp_dir.path().join("rows.json"),
-    );
+    let data_dir = cluster.data_dir.display().to_string();
+    let json_path = temp_dir.path().join("rows.json");
     let json_path_arg = json_path.display().to_string();
     let bench_args = [
         "--concurrency",
@@ -213,10 +211,8 @@ fn rdma_bench_compares_with_http() {
 fn encryption_bench_compares_with_plaintext_and_openssl() {
     let temp_dir = TestDirectory::new();
     let cluster = TestCluster::start(&temp_dir, 1, &["--nodes", "1", "--timeout-scale", "2"]);
-    let (data_dir, json_path) = (
-        cluster.data_dir.display().to_string(),
-        temp_dir.path().join("rows.json"),
-    );
+    let data_dir = cluster.data_dir.display().to_string();
+    let json_path = temp_dir.path().join("rows.json");
     let json_path_arg = json_path.display().to_string();
     let bench_args = [
         "encryption",
@@ -299,10 +295,8 @@ fn training_bench_runs_over_http_and_shm_and_reuses_data() {
             &rdma_address,
         ],
     );
-    let (data_dir, json_path) = (
-        cluster.data_dir.display().to_string(),
-        temp_dir.path().join("rows.json"),
-    );
+    let data_dir = cluster.data_dir.display().to_string();
+    let json_path = temp_dir.path().join("rows.json");
     let json_path_arg = json_path.display().to_string();
     // These sizes cover three cases:
     // - only some images are small enough to share a stripe with other objects;
@@ -370,7 +364,8 @@ fn training_bench_runs_over_http_and_shm_and_reuses_data() {
                 (&300.into(), &19.into())
             );
         }
-        let (images_row, tar_shards_row) = (find_row("images"), find_row("shards"));
+        let images_row = find_row("images");
+        let tar_shards_row = find_row("shards");
         assert_eq!(
             (&images_row["operations"], &images_row["requests"]),
             (&300.into(), &300.into())

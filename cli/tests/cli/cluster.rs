@@ -171,10 +171,8 @@ fn two_gateways_see_each_others_writes_immediately() {
             .await
             .expect("failed to create the bucket");
         for round in 0..100u64 {
-            let (writer, reader) = (
-                &clients[(round % 2) as usize],
-                &clients[(1 - round % 2) as usize],
-            );
+            let writer = &clients[(round % 2) as usize];
+            let reader = &clients[(1 - round % 2) as usize];
             let pattern = Pattern::new(round, 1 + round * 37 % 9000);
             writer.put("hot", pattern).await.expect("put");
             reader
@@ -720,10 +718,8 @@ fn status_check_fails_if_fault_tolerance_is_too_low() {
         "FAILED: the cluster can tolerate only 2 more node failures, but 3 are required",
     );
     cluster.stop();
-    let (config_path, short_timeout_config_path) = (
-        Path::new(&data_dir).join("meta-1/config.toml"),
-        temp_dir.path().join("hurried.toml"),
-    );
+    let config_path = Path::new(&data_dir).join("meta-1/config.toml");
+    let short_timeout_config_path = temp_dir.path().join("hurried.toml");
     let config_text =
         std::fs::read_to_string(config_path).expect("failed to read the replica's configuration");
     std::fs::write(
@@ -903,10 +899,8 @@ fn only_enabled_owner_or_root_with_current_secret_can_read() {
 }
 
 fn assert_success(output: &Output) {
-    let (stdout, stderr) = (
-        String::from_utf8_lossy(&output.stdout),
-        String::from_utf8_lossy(&output.stderr),
-    );
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(
         output.status.success(),
         "{}\n{stdout}\n{stderr}",

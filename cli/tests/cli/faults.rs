@@ -172,10 +172,8 @@ fn put_is_atomic_at_every_gateway_crash_point() {
             .await
             .expect("failed to create the bucket");
         for (case_index, (failpoint, expected_content)) in crash_cases().into_iter().enumerate() {
-            let (overwritten_key, created_key) = (
-                format!("replaced-{case_index}"),
-                format!("created-{case_index}"),
-            );
+            let overwritten_key = format!("replaced-{case_index}");
+            let created_key = format!("created-{case_index}");
             let old_content = Pattern::new(case_index as u64, 70_000);
             let new_content = Pattern::new(1000 + case_index as u64, OBJECT_BYTES);
             client
@@ -219,10 +217,8 @@ fn put_is_atomic_at_every_gateway_crash_point() {
                 let listing_for_size = |size: Option<u64>| -> Vec<(String, u64)> {
                     size.map(|size| (key.clone(), size)).into_iter().collect()
                 };
-                let (new_listing, old_listing) = (
-                    listing_for_size(Some(new_content.len())),
-                    listing_for_size(old_content_of_key.map(Pattern::len)),
-                );
+                let new_listing = listing_for_size(Some(new_content.len()));
+                let old_listing = listing_for_size(old_content_of_key.map(Pattern::len));
                 // The crashed gateway's commit may still take effect between the read and the
                 // listing.
                 let may_still_commit =

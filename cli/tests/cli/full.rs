@@ -48,7 +48,8 @@ fn object_key_and_content(object_number: u64) -> (String, Pattern) {
 
 /// Stores objects until the cluster is full, and returns the numbers of the acknowledged ones.
 async fn fill_cluster(client: S3, first_object_number: u64) -> Vec<u64> {
-    let (mut stored_object_numbers, mut rejection_count) = (Vec::new(), 0);
+    let mut stored_object_numbers = Vec::new();
+    let mut rejection_count = 0;
     for object_number in (0..OBJECTS_PER_CLIENT_MAX)
         .map(|object_index| first_object_number + object_index * CLIENT_COUNT)
     {

@@ -157,7 +157,8 @@ fn objects_survive_node_add_drain_and_replace_under_load() {
     let stored_shard_bytes: f64 = test_objects()
         .map(|(_, pattern)| total_shard_bytes(pattern.len()))
         .sum();
-    let (stop_flag, completed_rounds) = (AtomicBool::new(false), AtomicU64::new(0));
+    let stop_flag = AtomicBool::new(false);
+    let completed_rounds = AtomicU64::new(0);
     std::thread::scope(|scope| {
         scope.spawn(|| block_on(run_load(&client, &stop_flag, &completed_rounds)));
         let stop_guard = StopLoadOnDrop(&stop_flag);

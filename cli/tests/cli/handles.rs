@@ -155,10 +155,8 @@ async fn wait_for_status(cluster: &TestCluster, is_expected_status: impl Fn(&str
 
 #[test]
 fn mapped_reads_survive_a_paused_and_a_killed_gateway() {
-    let (test_dir, rdma_address) = (
-        TestDirectory::new(),
-        format!("127.0.0.1:{}", first_free_port(1)),
-    );
+    let test_dir = TestDirectory::new();
+    let rdma_address = format!("127.0.0.1:{}", first_free_port(1));
     let cluster = TestCluster::start(&test_dir, 1, &["--nodes", "3", "--rdma", &rdma_address]);
     block_on(async {
         let handle = open_and_load_object(&cluster, Provider::Shm).await;

@@ -137,7 +137,8 @@ fn data_survives_four_node_failures_after_wiped_node_is_repaired() {
 fn cluster_starts_despite_damaged_disk_and_failing_node() {
     let temp_dir = TestDirectory::new();
     let cluster = TestCluster::start(&temp_dir, 1, &[]);
-    let (content, node_dir) = (Pattern::new(5, 3 << 20), cluster.data_dir.join("node-05"));
+    let content = Pattern::new(5, 3 << 20);
+    let node_dir = cluster.data_dir.join("node-05");
     block_on(async {
         let client = cluster.client(0, "damaged");
         client
@@ -192,7 +193,8 @@ fn node_marked_out_stays_idle_until_returned_to_service() {
     let temp_dir = TestDirectory::new();
     let cluster = TestCluster::start(&temp_dir, 1, &[]);
     let client = cluster.client(0, "outside");
-    let (content, original_pids) = (Pattern::new(1, 3 << 20), cluster.node_pids(&[7]));
+    let content = Pattern::new(1, 3 << 20);
+    let original_pids = cluster.node_pids(&[7]);
     let wait_for_log = |expected_text| {
         let started_at = Instant::now();
         while !cluster.read_log("node-07").contains(expected_text) {
@@ -342,7 +344,8 @@ fn node_handles_unmounted_disks_address_change_and_duplicate_id() {
 }
 
 fn disk_section(disk_id: u32, mount_point: &Path, capacity_bytes: u64) -> DiskSection {
-    let (disk_dir, capacity) = (mount_point.join("tenfour"), ByteSize(capacity_bytes));
+    let disk_dir = mount_point.join("tenfour");
+    let capacity = ByteSize(capacity_bytes);
     DiskSection {
         id: disk_id,
         automatic_id: false,
@@ -526,7 +529,8 @@ fn corrupt_segments(disk_dir: &Path) -> usize {
         for (block_index, block) in
             every_third_block.filter(|(_, block)| block.iter().any(|byte| *byte != 0))
         {
-            let (offset_in_block, bit_index) = (block_index % 4096, block_index % 8);
+            let offset_in_block = block_index % 4096;
+            let bit_index = block_index % 8;
             file.write_all_at(
                 &[block[offset_in_block] ^ (1 << bit_index)],
                 (block_index * 4096 + offset_in_block) as u64,
@@ -545,7 +549,8 @@ fn bit_rot_is_repaired_on_read_whether_node_or_gateway_verifies() {
     for feature_level in [VERIFY_AT_READER_LEVEL.0 - 1, Level::NEWEST.0] {
         let temp_dir = TestDirectory::new();
         let cluster = TestCluster::start(&temp_dir, 1, &["--level", &feature_level.to_string()]);
-        let (client, content) = (cluster.client(0, "rotten"), Pattern::new(1, 35 << 20));
+        let client = cluster.client(0, "rotten");
+        let content = Pattern::new(1, 35 << 20);
         block_on(async {
             client
                 .create_bucket()

@@ -125,12 +125,10 @@ fn configure_cluster() -> NamedHostCluster {
         dir: TestDirectory::new(),
         first_port: first_free_port(3),
     };
-    let (root_dir, meta_port, node_port, gateway_port) = (
-        cluster.dir.path().display(),
-        cluster.first_port,
-        cluster.first_port + 1,
-        cluster.first_port + 2,
-    );
+    let root_dir = cluster.dir.path().display();
+    let meta_port = cluster.first_port;
+    let node_port = cluster.first_port + 1;
+    let gateway_port = cluster.first_port + 2;
     cluster.write_file("nsswitch", "hosts: files\n");
     cluster.write_file("key", &"5e".repeat(32));
     cluster.write_file(
@@ -181,10 +179,8 @@ fn processes_wait_for_host_names_and_follow_address_changes() {
         stderr.contains("listen: failed to resolve the host name \"meta-1.localhost\""),
         "{stderr}"
     );
-    let (node_process, gateway_process) = (
-        cluster.start_process("node"),
-        cluster.start_process("gateway"),
-    );
+    let node_process = cluster.start_process("node");
+    let gateway_process = cluster.start_process("gateway");
     for role in ["node", "gateway"] {
         cluster.wait_for("the process logs the unresolved host name", || {
             cluster
@@ -221,7 +217,8 @@ fn processes_wait_for_host_names_and_follow_address_changes() {
         "names-root",
         "names-secret-key",
     );
-    let (client, content) = (client.expect("a client"), Pattern::new(1, 300_000));
+    let client = client.expect("a client");
+    let content = Pattern::new(1, 300_000);
     block_on(async {
         retry_until_success(async || client.create_bucket().await).await;
         retry_until_success(async || client.put("object", content).await).await;

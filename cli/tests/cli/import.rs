@@ -312,10 +312,8 @@ fn import_over_tls_rejects_cycles_and_honors_forget_deletions_flag() {
         ],
     );
     let url = cluster.endpoints[0].replace("http://", "https://");
-    let (access_key, secret_key) = (
-        &cluster.credentials.access_key,
-        &cluster.credentials.secret_key,
-    );
+    let access_key = &cluster.credentials.access_key;
+    let secret_key = &cluster.credentials.secret_key;
     let assert_command_outcome = |should_succeed: bool, command_line: &str| {
         let output = run_tenfour(&cluster, secret_key, command_line);
         assert_eq!(

@@ -123,10 +123,8 @@ impl SimulatedHosts {
         token: &str,
         extra_args: &[&str],
     ) -> Output {
-        let (config_dir, address) = (
-            self.config_dir(host_name).display().to_string(),
-            format!("127.78.0.{last_octet}"),
-        );
+        let config_dir = self.config_dir(host_name).display().to_string();
+        let address = format!("127.78.0.{last_octet}");
         let mut command = Command::new(tenfour_binary());
         command
             .args([
@@ -248,7 +246,8 @@ fn all_replicas_are_replaced_without_editing_files() {
         "join-root",
         "join-secret-key",
     );
-    let (client, content) = (client.expect("a client"), Pattern::new(3, 300_000));
+    let client = client.expect("a client");
+    let content = Pattern::new(3, 300_000);
     block_on(async {
         retry_until_success(async || client.create_bucket().await).await;
         retry_until_success(async || client.put("object", content).await).await;

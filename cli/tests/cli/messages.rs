@@ -25,7 +25,8 @@ fn run_expecting_failure(arguments: &[&str]) -> String {
 fn io_errors_name_the_path() {
     let temp_dir = tempfile::tempdir().expect("a temporary directory");
     let temp_path = |name: &str| temp_dir.path().join(name).display().to_string();
-    let (key_path, regular_file_path) = (temp_path("cluster.key"), temp_path("a-file"));
+    let key_path = temp_path("cluster.key");
+    let regular_file_path = temp_path("a-file");
     std::fs::write(&key_path, "5e".repeat(32)).expect("failed to write the cluster key");
     std::fs::write(&regular_file_path, "").expect("failed to create the file");
     // Use a path whose parent is a regular file, because even root cannot open such a path.
@@ -175,10 +176,8 @@ fn broken_pipe_exits_quietly_with_sigpipe_status() {
 #[test]
 fn doctor_fails_on_fatal_findings() {
     let temp_dir = tempfile::tempdir().expect("a temporary directory");
-    let (host_root, config_path) = (
-        temp_dir.path().join("host"),
-        temp_dir.path().join("node.toml"),
-    );
+    let host_root = temp_dir.path().join("host");
+    let config_path = temp_dir.path().join("node.toml");
     std::fs::create_dir_all(host_root.join("etc"))
         .expect("failed to create the mock host's root directory");
     let mountinfo_path = host_root.join("proc/self/mountinfo");

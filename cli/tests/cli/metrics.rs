@@ -209,10 +209,8 @@ fn gateway_exports_dashboard_metrics_traces_and_json_logs() {
         config::read_toml_file(&cluster.data_dir.join("gateway-1/config.toml"))
             .expect("failed to read the gateway's configuration file");
     let first_port = first_free_port(2);
-    let (s3_address, metrics_listen_address) = (
-        ([127, 0, 0, 1], first_port),
-        ([127, 0, 0, 1], first_port + 1),
-    );
+    let s3_address = ([127, 0, 0, 1], first_port);
+    let metrics_listen_address = ([127, 0, 0, 1], first_port + 1);
     (
         gateway_config.name,
         gateway_config.counters,

@@ -82,7 +82,8 @@ impl MinioServer {
 
     /// Returns a client with the root user's key.
     pub fn client(&self, bucket: &str) -> S3 {
-        let (access_key, secret_key) = (Self::ACCESS_KEY, Self::SECRET_KEY);
+        let access_key = Self::ACCESS_KEY;
+        let secret_key = Self::SECRET_KEY;
         S3::new(&self.endpoint, "us-east-1", bucket, access_key, secret_key).expect("a client")
     }
 
@@ -103,7 +104,8 @@ impl MinioServer {
     }
 
     pub fn run_mc_unchecked(&self, args: &[&str]) -> Output {
-        let (access_key, secret_key) = (Self::ACCESS_KEY, Self::SECRET_KEY);
+        let access_key = Self::ACCESS_KEY;
+        let secret_key = Self::SECRET_KEY;
         let url = format!("http://{access_key}:{secret_key}@{}", self.address());
         self.isolated_command("mc")
             .args(["--config-dir", "mc-config", "--no-color"])

@@ -46,10 +46,8 @@ fn start_process(config_dir: &Path, host_name: &str, role: &str) -> ChildGuard {
 }
 
 fn wait_until_ready(config_dir: &Path, host_name: &str, role: &str) {
-    let (log_path, started_at) = (
-        config_dir.join(format!("{host_name}-{role}.log")),
-        Instant::now(),
-    );
+    let log_path = config_dir.join(format!("{host_name}-{role}.log"));
+    let started_at = Instant::now();
     while !std::fs::read_to_string(&log_path)
         .unwrap_or_default()
         .contains("tenfour: ready")

@@ -193,13 +193,11 @@ fn gateways_drain_gracefully_and_release_leases() {
             .into_values()
             .collect::<Vec<_>>()
     };
-    let (initial_leases, launcher) = (
-        fetch_gateway_leases(&cluster),
-        ExtraGatewayLauncher {
-            cluster: &cluster,
-            test_dir: &test_dir,
-        },
-    );
+    let initial_leases = fetch_gateway_leases(&cluster);
+    let launcher = ExtraGatewayLauncher {
+        cluster: &cluster,
+        test_dir: &test_dir,
+    };
 
     // Start a second gateway with the name and port of the running one. It fails to bind the port,
     // and must not affect the running gateway's lease.
@@ -273,10 +271,8 @@ fn objects_expire_within_seconds_when_lifecycle_day_is_shortened() {
     );
     let cluster = TestCluster::start(&test_dir, 2, &["--nodes", "1", "--lifecycle-day", "2s"]);
     block_on(async {
-        let (client, keys) = (
-            cluster.client(0, "logs"),
-            ["1", "2", "3", "4", "5", "6", "7", "8"],
-        );
+        let client = cluster.client(0, "logs");
+        let keys = ["1", "2", "3", "4", "5", "6", "7", "8"];
         client.create_bucket().await.expect("a bucket");
         for key in keys {
             client.put(key, Pattern::new(1, 1)).await.expect("put");

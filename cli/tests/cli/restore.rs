@@ -229,10 +229,8 @@ fn metadata_is_restored_from_disks_after_total_loss() {
     }
     // Also remove the master key, which protects the KMS keys. The restore must still succeed, and
     // warn that the master key is missing.
-    let (master_key_path, moved_master_key_path) = (
-        data_dir.join("master.key"),
-        data_dir.join("copy-of-master.key"),
-    );
+    let master_key_path = data_dir.join("master.key");
+    let moved_master_key_path = data_dir.join("copy-of-master.key");
     fs::rename(&master_key_path, &moved_master_key_path)
         .expect("failed to move the master key away");
     let restore_output = run_admin(&data_dir, &["restore-metadata", "--replace"]);

@@ -67,7 +67,8 @@ impl Drop for StopLoadOnDrop {
 async fn run_load(clients: Vec<S3>, stop_flag: Arc<AtomicBool>) -> u64 {
     let mut object_number = 0;
     while !stop_flag.load(Ordering::Relaxed) {
-        let (key, started_at) = (format!("object-{object_number:05}"), Instant::now());
+        let key = format!("object-{object_number:05}");
+        let started_at = Instant::now();
         for attempt_index in 0.. {
             let client = &clients[attempt_index % clients.len()];
             let put_and_verify = async {
@@ -112,7 +113,8 @@ fn kill_leader(cluster: &TestCluster, group_id: u64) -> bool {
 /// Asserts that every object is listed exactly once and has the expected content.
 fn assert_objects_intact(client: &S3, object_count: u64) {
     block_on(async {
-        let (mut listed_keys, mut continuation_token) = (Vec::new(), None);
+        let mut listed_keys = Vec::new();
+        let mut continuation_token = None;
         loop {
             let list_page = client
                 .list("", None, continuation_token.as_deref())
@@ -215,8 +217,8 @@ fn fill_replication_queue(cluster: &TestCluster) -> Vec<(String, String)> {
     let (is_added, output) = run_tenfour(cluster, &add_remote_args);
     assert!(is_added, "{output}");
     block_on(async {
-        let (source_client, destination_client) =
-            (cluster.client(0, "source"), cluster.client(0, "copy"));
+        let source_client = cluster.client(0, "source");
+        let destination_client = cluster.client(0, "copy");
         for client in [&source_client, &destination_client] {
             client.create_bucket().await.expect("a bucket");
             set_versioning(client, "Enabled").await;
@@ -303,7 +305,8 @@ fn metadata_group_move_survives_leader_kills() {
     let clients = vec![cluster.client(0, "moved"), cluster.client(1, "moved")];
     block_on(async { clients[0].create_bucket().await.expect("bucket") });
     let object_count = std::thread::scope(|scope| {
-        let (load_stop_flag, stop_guard) = (Arc::clone(&stop_flag), StopLoadOnDrop(stop_flag));
+        let load_stop_flag = Arc::clone(&stop_flag);
+        let stop_guard = StopLoadOnDrop(stop_flag);
         let load_thread = scope.spawn(move || block_on(run_load(clients, load_stop_flag)));
         std::thread::sleep(Duration::from_secs(2));
         // Move metadata group 1 from replica 1 to replica 9, and back again.
@@ -316,7 +319,8 @@ fn metadata_group_move_survives_leader_kills() {
                 destination_replica_id,
             ]);
             assert!(has_started, "{move_output}");
-            let (started_at, mut kill_count) = (Instant::now(), 0);
+            let started_at = Instant::now();
+            let mut kill_count = 0;
             loop {
                 let current_move = fetch_status_json(&cluster)["metadata_move"].clone();
                 if current_move.is_null() {
@@ -379,7 +383,8 @@ fn metadata_group_split_survives_leader_kills() {
     let clients = vec![cluster.client(0, "split"), cluster.client(1, "split")];
     block_on(async { clients[0].create_bucket().await.expect("bucket") });
     let object_count = std::thread::scope(|scope| {
-        let (load_stop_flag, stop_guard) = (Arc::clone(&stop_flag), StopLoadOnDrop(stop_flag));
+        let load_stop_flag = Arc::clone(&stop_flag);
+        let stop_guard = StopLoadOnDrop(stop_flag);
         let load_thread = scope.spawn(move || block_on(run_load(clients, load_stop_flag)));
         std::thread::sleep(Duration::from_secs(2));
         for (group_id, max_kills) in [(1, 3), (2, 0)] {
@@ -388,7 +393,8 @@ fn metadata_group_split_survives_leader_kills() {
                 &["admin", "split-group", &group_id.to_string(), "--yes"],
             );
             assert!(has_started, "{split_output}");
-            let (started_at, mut kill_count) = (Instant::now(), 0);
+            let started_at = Instant::now();
+            let mut kill_count = 0;
             loop {
                 let current_split =
                     fetch_status_json(&cluster)["metadata_split"]["current"].clone();

@@ -45,19 +45,16 @@ struct BackgroundLoad {
 
 impl BackgroundLoad {
     fn start(clients: Vec<S3>) -> Self {
-        let (stop_flag, retry_count) = (
-            Arc::new(AtomicBool::new(false)),
-            Arc::new(AtomicU64::new(0)),
-        );
-        let (task_stop_flag, task_retry_count) = (Arc::clone(&stop_flag), Arc::clone(&retry_count));
+        let stop_flag = Arc::new(AtomicBool::new(false));
+        let retry_count = Arc::new(AtomicU64::new(0));
+        let task_stop_flag = Arc::clone(&stop_flag);
+        let task_retry_count = Arc::clone(&retry_count);
         let task = tokio::spawn(async move {
             let mut object_number = 0;
             while !task_stop_flag.load(Ordering::Relaxed) {
                 object_number += 1;
-                let (key, body) = (
-                    format!("object-{object_number}"),
-                    Pattern::new(object_number, 1 + object_number * 7_001 % 400_000),
-                );
+                let key = format!("object-{object_number}");
+                let body = Pattern::new(object_number, 1 + object_number * 7_001 % 400_000);
                 let started_at = Instant::now();
                 for attempt_index in 0.. {
                     let client = &clients[(object_number as usize + attempt_index) % clients.len()];
@@ -239,7 +236,8 @@ async fn wait_for_stripe_index(metadata: &Metadata) {
         .zip(&metadata.map().groups)
         .map(|(placement_group_id, _)| placement_group_id)
         .collect();
-    let (started_at, page_limit) = (Instant::now(), 4096);
+    let started_at = Instant::now();
+    let page_limit = 4096;
     for metadata_group_id in metadata.index_groups() {
         let run_query = async |query| {
             metadata
@@ -255,14 +253,12 @@ async fn wait_for_stripe_index(metadata: &Metadata) {
                 up_to: None,
                 limit: page_limit,
             };
-            let (ids_response, rows_response) = (
-                run_query(ids_query).await,
-                run_query(IndexQuery::Stripes {
-                    after: None,
-                    limit: page_limit,
-                })
-                .await,
-            );
+            let ids_response = run_query(ids_query).await;
+            let rows_response = run_query(IndexQuery::Stripes {
+                after: None,
+                limit: page_limit,
+            })
+            .await;
             // Compare the index with the stripe table, and retry on a mismatch. Even a complete
             // index can differ from the table, if a stripe was freed between the two queries.
             if let (IndexResponse::StripeIds(Some(id_page)), IndexResponse::Stripes(rows)) =
@@ -390,7 +386,8 @@ fn clients_with_retries_see_no_errors_during_rolling_upgrade_and_rollback() {
         ]);
         let started_at = Instant::now();
         let restart_at_level = |process_names: Vec<String>, level| {
-            let (cluster, metadata) = (&cluster, &metadata);
+            let cluster = &cluster;
+            let metadata = &metadata;
             async move { restart_with_level(cluster, metadata, &process_names, level).await }
         };
         restart_at_level(vec!["meta-1".to_owned()], None).await;
@@ -592,10 +589,8 @@ fn cluster_keeps_serving_during_upgrade_from_d580d240_and_rollback() {
     let test_dir = TestDirectory::new();
     // The launcher script selects each process's binary. It runs this build if `marker_dir` has a
     // file named after the process, and the released binary otherwise.
-    let (launcher_path, marker_dir) = (
-        test_dir.path().join("launcher"),
-        test_dir.path().join("upgraded"),
-    );
+    let launcher_path = test_dir.path().join("launcher");
+    let marker_dir = test_dir.path().join("upgraded");
     std::fs::create_dir(&marker_dir).expect("failed to create the marker directory");
     let launcher_script = format!(
         "#!/bin/sh\nprogram='{}'\n[ -e '{}'/\"$1\" ] && program=$2\nshift 2\nexec \"$program\" \
@@ -807,7 +802,8 @@ fn upgraded_three_node_cluster_restripes_and_then_tolerates_one_node_failure() {
         )
         .await;
     });
-    let (started_at, mut saw_wide_stripes) = (Instant::now(), false);
+    let started_at = Instant::now();
+    let mut saw_wide_stripes = false;
     loop {
         let status = fetch_status(&cluster);
         let is_healthy = status["health"]["state"] == "ok";

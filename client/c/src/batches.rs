@@ -137,7 +137,8 @@ extern "C" fn tenfour_put_many(
     run_call(client.required("client"), &call, |client| {
         let bucket = bucket.to_required_string("bucket")?;
         let batch_out = batch.require_non_null("batch")?;
-        let (mut sdk_items, mut borrowed_memory) = (Vec::new(), Vec::new());
+        let mut sdk_items = Vec::new();
+        let mut borrowed_memory = Vec::new();
         for (item_index, item) in copy_items(items, count)?.into_iter().enumerate() {
             let add_item_index = |error| with_item_index(item_index, error);
             let key = item.key.to_required_string("key").map_err(add_item_index)?;

@@ -96,7 +96,8 @@ extern "C" fn tenfour_open(
         let bucket = bucket.to_required_string("bucket")?;
         let key = key.to_required_string("key")?;
         let options = options.read()?.to_sdk_options()?;
-        let (handle_out, client) = (handle.require_non_null("handle")?, client.clone());
+        let handle_out = handle.require_non_null("handle")?;
+        let client = client.clone();
         let future = async move {
             let sdk_handle = client.sdk.open(&bucket, &key, &options).await?;
             handle_out.set(|| wrap_sdk_handle(&client, sdk_handle));
@@ -123,7 +124,8 @@ extern "C" fn tenfour_open_many(
             .map(|key| key.to_required_string("key"))
             .collect::<Result<_, _>>()?;
         let options = parse_batch_open_options(options)?;
-        let (batch_out, client) = (batch.require_non_null("batch")?, client.clone());
+        let batch_out = batch.require_non_null("batch")?;
+        let client = client.clone();
         let future = async move {
             let open_results = client.sdk.open_many(&bucket, &keys, &options).await;
             batch_out.set(|| batch_view_from_open_results(&client, open_results));
@@ -146,7 +148,8 @@ extern "C" fn tenfour_open_prefix(
         let bucket = bucket.to_required_string("bucket")?;
         let prefix = prefix.to_optional_string("prefix")?.unwrap_or_default();
         let options = parse_batch_open_options(options)?;
-        let (batch_out, client) = (batch.require_non_null("batch")?, client.clone());
+        let batch_out = batch.require_non_null("batch")?;
+        let client = client.clone();
         let future = async move {
             let sdk_handles = client.sdk.open_prefix(&bucket, &prefix, &options).await?;
             batch_out

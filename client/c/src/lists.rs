@@ -16,10 +16,8 @@ extern "C" fn tenfour_list_objects(
     call: Handle<Call>,
 ) -> ViewPtr<ErrorView> {
     run_call(client.required("client"), &call, |client| {
-        let (bucket, listing_out) = (
-            bucket.to_required_string("bucket")?,
-            listing.require_non_null("listing")?,
-        );
+        let bucket = bucket.to_required_string("bucket")?;
+        let listing_out = listing.require_non_null("listing")?;
         let (options, should_list_versions) = options.read()?.to_sdk_options()?;
         let sdk_client = client.sdk.clone();
         let future = async move {
@@ -61,7 +59,8 @@ extern "C" fn tenfour_create_bucket(
     call: Handle<Call>,
 ) -> ViewPtr<ErrorView> {
     run_call(client.required("client"), &call, |client| {
-        let (bucket, sdk_client) = (bucket.to_required_string("bucket")?, client.sdk.clone());
+        let bucket = bucket.to_required_string("bucket")?;
+        let sdk_client = client.sdk.clone();
         Ok(PreparedCall::without_memory(
             async move { Ok(sdk_client.create_bucket(&bucket).await?) },
             true,
@@ -76,7 +75,8 @@ extern "C" fn tenfour_delete_bucket(
     call: Handle<Call>,
 ) -> ViewPtr<ErrorView> {
     run_call(client.required("client"), &call, |client| {
-        let (bucket, sdk_client) = (bucket.to_required_string("bucket")?, client.sdk.clone());
+        let bucket = bucket.to_required_string("bucket")?;
+        let sdk_client = client.sdk.clone();
         Ok(PreparedCall::without_memory(
             async move { Ok(sdk_client.delete_bucket(&bucket).await?) },
             true,

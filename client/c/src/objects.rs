@@ -68,7 +68,8 @@ async fn read_to_host(
     options: &GetOptions,
     (is_registered, release_flag): (bool, &ReleaseFlag),
 ) -> Result<Got, Error> {
-    let (buffer_bytes, ObjectName { bucket, key }) = (host_buffer.len(), object_name);
+    let buffer_bytes = host_buffer.len();
+    let ObjectName { bucket, key } = object_name;
     let is_too_small_to_register =
         (1..ZERO_COPY_BYTES_MIN).contains(&buffer_bytes) && !is_registered;
     if is_too_small_to_register && client.sdk.transport().await? == "verbs" {
@@ -106,7 +107,8 @@ extern "C" fn tenfour_client_transport(
     call: Handle<Call>,
 ) -> ViewPtr<ErrorView> {
     run_call(client.required("client"), &call, |client| {
-        let (name_out, sdk_client) = (name.require_non_null("name")?, client.sdk.clone());
+        let name_out = name.require_non_null("name")?;
+        let sdk_client = client.sdk.clone();
         let future = async move {
             let transport = sdk_client.transport().await?;
             let transport_names = [c"verbs", c"shm", c"tcp"];
@@ -133,14 +135,13 @@ extern "C" fn tenfour_get_object(
 ) -> ViewPtr<ErrorView> {
     run_call(client.required("client"), &call, |client| {
         let options = options.read()?;
-        let (object_name, options) = (options.object_name(bucket, key)?, options.to_sdk_options()?);
+        let object_name = options.object_name(bucket, key)?;
+        let options = options.to_sdk_options()?;
         let (destination, borrowed_memory) =
             client.memory.borrow_for_read(data.to_raw_slice(size)?)?;
-        let (client, in_reusable_buffer, release_flag) = (
-            Arc::clone(client),
-            borrowed_memory.is_registered(),
-            borrowed_memory.release_flag(),
-        );
+        let client = Arc::clone(client);
+        let in_reusable_buffer = borrowed_memory.is_registered();
+        let release_flag = borrowed_memory.release_flag();
         let future = async move {
             let response = read_object(
                 &client,
@@ -174,10 +175,8 @@ extern "C" fn tenfour_put_object(
     call: Handle<Call>,
 ) -> ViewPtr<ErrorView> {
     run_call(client.required("client"), &call, |client| {
-        let (bucket, key) = (
-            bucket.to_required_string("bucket")?,
-            key.to_required_string("key")?,
-        );
+        let bucket = bucket.to_required_string("bucket")?;
+        let key = key.to_required_string("key")?;
         let options = options.read()?.to_sdk_options()?;
         let (body, borrowed_memory) = client.memory.borrow_for_write(data.to_raw_slice(size)?)?;
         let sdk_client = client.sdk.clone();
@@ -224,8 +223,8 @@ extern "C" fn tenfour_head_object(
 ) -> ViewPtr<ErrorView> {
     run_call(client.required("client"), &call, |client| {
         let options = options.read()?;
-        let (ObjectName { bucket, key }, options) =
-            (options.object_name(bucket, key)?, options.to_sdk_options()?);
+        let ObjectName { bucket, key } = options.object_name(bucket, key)?;
+        let options = options.to_sdk_options()?;
         let sdk_client = client.sdk.clone();
         let future = async move {
             let head_response = sdk_client.head_object(&bucket, &key, &options).await?;
@@ -251,10 +250,8 @@ extern "C" fn tenfour_delete_object(
     call: Handle<Call>,
 ) -> ViewPtr<ErrorView> {
     run_call(client.required("client"), &call, |client| {
-        let (bucket, key) = (
-            bucket.to_required_string("bucket")?,
-            key.to_required_string("key")?,
-        );
+        let bucket = bucket.to_required_string("bucket")?;
+        let key = key.to_required_string("key")?;
         let (version_id, precondition) = options.read()?.to_sdk_options()?;
         let sdk_client = client.sdk.clone();
         let future = async move {

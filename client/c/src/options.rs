@@ -273,10 +273,8 @@ impl ObjectName {
         object_key: CStrPtr,
         version_id: CStrPtr,
     ) -> Result<Self, CallError> {
-        let (bucket, version_id) = (
-            bucket.to_required_string("bucket")?,
-            version_id.to_optional_string("version_id")?,
-        );
+        let bucket = bucket.to_required_string("bucket")?;
+        let version_id = version_id.to_optional_string("version_id")?;
         let version_selector = version_id
             .as_deref()
             .map_or(VersionSelector::None, VersionSelector::Id);
@@ -366,10 +364,8 @@ impl CDeleteOptions {
 impl CListOptions {
     /// Returns the SDK's options, and whether to list versions instead of objects.
     pub fn to_sdk_options(self) -> Result<(ListOptions, bool), CallError> {
-        let (continuation_token, start_after) = (
-            self.token.to_optional_string("token")?,
-            self.start_after.to_optional_string("start_after")?,
-        );
+        let continuation_token = self.token.to_optional_string("token")?;
+        let start_after = self.start_after.to_optional_string("start_after")?;
         let list_start = match (continuation_token, start_after) {
             (Some(continuation_token), _) => From::Token(continuation_token),
             (None, Some(object_key)) => From::After(object_key),

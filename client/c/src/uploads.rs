@@ -47,10 +47,8 @@ extern "C" fn tenfour_upload_new(
     call: Handle<Call>,
 ) -> ViewPtr<ErrorView> {
     run_call(client.required("client"), &call, |client| {
-        let (bucket, key) = (
-            bucket.to_required_string("bucket")?,
-            key.to_required_string("key")?,
-        );
+        let bucket = bucket.to_required_string("bucket")?;
+        let key = key.to_required_string("key")?;
         let upload_out = upload.require_non_null("upload")?;
         let PutOptions {
             headers,
@@ -109,7 +107,8 @@ extern "C" fn tenfour_upload_part(
                     upload_id,
                     ..
                 } = &*upload;
-                let (sdk_client, options) = (&client.sdk, PutOptions::default());
+                let sdk_client = &client.sdk;
+                let options = PutOptions::default();
                 let uploaded_part = match &body {
                     WriteSource::Host(bytes) => {
                         sdk_client

@@ -126,7 +126,8 @@ impl ClientCore {
                 tokio::time::sleep(IDLE_TIMEOUT / 4).await;
             }
         });
-        let (runtime_handle, copied_bytes) = (tokio_runtime.handle().clone(), AtomicU64::new(0));
+        let runtime_handle = tokio_runtime.handle().clone();
+        let copied_bytes = AtomicU64::new(0);
         let runtime = Some(tokio_runtime);
         Ok(Self {
             client,
@@ -319,7 +320,8 @@ impl ClientCore {
         let ReadRequest {
             bucket, key, etag, ..
         } = *request;
-        let (mut start, mut last_response) = (request.start, None);
+        let mut start = request.start;
+        let mut last_response = None;
         for chunk_region_start in range.clone().step_by(GET_BYTES_MAX) {
             let chunk_region_end = range.end.min(chunk_region_start + GET_BYTES_MAX);
             let chunk_object_end = start + (chunk_region_end - chunk_region_start) as u64;
@@ -404,7 +406,8 @@ impl ClientCore {
             let (buffer, result) = self
                 .get_into_buffer(request, self.client.buffer(destination_bytes).await?)
                 .await;
-            let (response, buffer) = (result?, buffer.ok_or(Error::Broken)?);
+            let response = result?;
+            let buffer = buffer.ok_or(Error::Broken)?;
             let mut host_buffer = host_buffer;
             if let (Some(destination), Some(bytes)) = (
                 host_buffer.get_mut(..response.bytes),

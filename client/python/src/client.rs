@@ -367,7 +367,8 @@ impl NativeClient {
             most,
         };
         let page = core.wait(py, || core.client.list(bucket, &options))?;
-        let (mut objects, mut prefixes) = (Vec::new(), Vec::new());
+        let mut objects = Vec::new();
+        let mut prefixes = Vec::new();
         for entry in page.entries {
             match entry {
                 Entry::Object {

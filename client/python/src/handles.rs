@@ -65,7 +65,8 @@ impl NativeHandle {
 
     /// Reads a range into a new `bytes` object.
     fn read(&self, py: Python<'_>, offset: u64, length: Option<u64>) -> PyResult<Py<PyBytes>> {
-        let (core, length) = (self.core(py)?, self.clamp_to_object_end(offset, length));
+        let core = self.core(py)?;
+        let length = self.clamp_to_object_end(offset, length);
         if length <= COPY_UNDER_GIL_BYTES_MAX
             && let Some(view) = self.handle.try_view(offset..offset + length)
         {
@@ -162,7 +163,8 @@ pub fn open_object(
     version: Option<String>,
     one_sided: bool,
 ) -> PyResult<NativeHandle> {
-    let (py, options) = (client.py(), open_options(version, one_sided));
+    let py = client.py();
+    let options = open_options(version, one_sided);
     let core = client.get().core(py)?;
     let sdk_handle = core.wait(py, || core.client.open(bucket, key, &options))?;
     Ok(NativeHandle::new(client, sdk_handle))
@@ -175,7 +177,8 @@ pub fn open_many(
     keys: Vec<String>,
     one_sided: bool,
 ) -> PyResult<Vec<ItemOutcome<NativeHandle>>> {
-    let (py, options) = (client.py(), open_options(None, one_sided));
+    let py = client.py();
+    let options = open_options(None, one_sided);
     let core = client.get().core(py)?;
     let open_results = core.wait(py, || async {
         Ok(core.client.open_many(bucket, &keys, &options).await)
@@ -194,7 +197,8 @@ pub fn open_prefix(
     prefix: &str,
     one_sided: bool,
 ) -> PyResult<Vec<NativeHandle>> {
-    let (py, options) = (client.py(), open_options(None, one_sided));
+    let py = client.py();
+    let options = open_options(None, one_sided);
     let core = client.get().core(py)?;
     let sdk_handles = core.wait(py, || core.client.open_prefix(bucket, prefix, &options))?;
     let to_native_handle = |handle| NativeHandle::new(client, handle);

@@ -27,7 +27,8 @@ fn is_unsupported_by_gateway(bucket: &str, failure: &AttemptFailure) -> bool {
 fn gateway_too_old_failure() -> AttemptFailure {
     let message = "The gateway runs an older release that does not support bucket operations over RDMA. \
          Upgrade the gateway, or configure the client with the gateway's HTTP address.";
-    let (code, message) = ("NotImplemented".to_owned(), message.to_owned());
+    let code = "NotImplemented".to_owned();
+    let message = message.to_owned();
     Refusal {
         code,
         message,
@@ -205,7 +206,8 @@ mod tests {
     #[test]
     fn rejection_by_old_gateway_is_not_mistaken_for_invalid_name() {
         let failure_with_code = |code: &str| {
-            let (code, message) = (code.to_owned(), String::new());
+            let code = code.to_owned();
+            let message = String::new();
             AttemptFailure::from(Refusal {
                 code,
                 message,

@@ -131,7 +131,8 @@ pub struct RetryPolicy {
 
 impl Default for RetryPolicy {
     fn default() -> Self {
-        let (retry_timeout, initial_backoff) = (Duration::from_secs(60), Duration::from_millis(50));
+        let retry_timeout = Duration::from_secs(60);
+        let initial_backoff = Duration::from_millis(50);
         Self {
             attempts_max: 5,
             patience: retry_timeout,

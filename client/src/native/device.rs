@@ -490,7 +490,8 @@ impl Client {
             Route::Rdma(link) => self.get_over_rdma(link, bucket, key, buffer, options).await,
             Route::Http(http) => http.get(bucket, key, buffer, options).await,
         };
-        let (read_output, mut buffer) = (result?, buffer.ok_or_else(unexpected_response)?);
+        let read_output = result?;
+        let mut buffer = buffer.ok_or_else(unexpected_response)?;
         buffer.truncate(read_output.bytes);
         self.run_gpu_call(
             destination_region,

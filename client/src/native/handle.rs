@@ -176,7 +176,8 @@ impl ObjectHandle {
                            verbs.";
             return Err(permanent_error(ONE_SIDED_UNAVAILABLE, message.to_owned()));
         };
-        let (inner, (unmap_tx, unmap_rx)) = (&self.inner, tokio::sync::oneshot::channel());
+        let inner = &self.inner;
+        let (unmap_tx, unmap_rx) = tokio::sync::oneshot::channel();
         let load_future =
             LoadedCopy::load(&inner.client, pin, self.size(), &inner.options, unmap_tx);
         replace_locked(&inner.loaded_copy, Some(Arc::new(load_future.await?)));
@@ -394,7 +395,8 @@ impl ObjectHandle {
                 Ok(binding) => binding,
                 Err(error) => return (Some(destination), Err(error)),
             };
-            let (bucket_with_selector, key) = (binding.bucket_with_selector(), self.key());
+            let bucket_with_selector = binding.bucket_with_selector();
+            let key = self.key();
             let (buffer, result) = match binding.route(client).await {
                 Ok(Route::Rdma(link)) => {
                     client

@@ -391,7 +391,8 @@ impl HttpClient {
         on_page: &mut (dyn FnMut(Vec<Entry>) + Send),
     ) -> Result<(Option<String>, Served), AttemptFailure> {
         let path = bucket_path(bucket).map_err(invalid_name_error)?;
-        let (mut cursor, mut remaining_entry_count) = (options.from.clone(), options.most);
+        let mut cursor = options.from.clone();
+        let mut remaining_entry_count = options.most;
         loop {
             let mut request = UnsignedRequest::new(Method::GET, path.clone());
             request.query = vec![

@@ -437,7 +437,8 @@ impl Link {
         object_data: &[u8],
     ) -> Result<(), OperationError> {
         let body_offset = slot_body_offset(message_bytes.len());
-        let (staging_len, slot) = (staging_buffer.len(), slot_guard.slot);
+        let staging_len = staging_buffer.len();
+        let slot = slot_guard.slot;
         let remote_region = u32::try_from(staging_len)
             .ok()
             .and_then(|len| slot.remote.subrange(0, len));

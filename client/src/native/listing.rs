@@ -106,7 +106,8 @@ impl Client {
         };
         let mut call = link.register_call(RequestGrants::default()).await?;
         call.send(object_request(bucket, "", operation)).await?;
-        let (mut received_entry_count, mut unacknowledged_message_count) = (0, 0);
+        let mut received_entry_count = 0;
+        let mut unacknowledged_message_count = 0;
         loop {
             match call.next_event(self.config().answer_deadline).await {
                 event @ (RequestEvent::ObjectEntries(_) | RequestEvent::VersionEntries(_)) => {

@@ -154,7 +154,8 @@ impl Client {
                     .to_owned(),
             ));
         }
-        let (shared_link, copied_bytes) = (Mutex::default(), AtomicU64::new(0));
+        let shared_link = Mutex::default();
+        let copied_bytes = AtomicU64::new(0);
         let cuda_devices = CudaDevices::default();
         let inner = ClientInner {
             config,

@@ -138,7 +138,8 @@ impl NodeLinks {
         if node.running_attempt().is_none() {
             let (done_tx, done_rx) = watch::channel(());
             node.connect_attempt = Some((now, done_rx));
-            let (node_links, endpoints) = (self.clone(), node.endpoints.clone());
+            let node_links = self.clone();
+            let endpoints = node.endpoints.clone();
             tokio::spawn(async move {
                 match node_links.connect_to_node(node_id, &endpoints).await {
                     Some(link) => node_links.record_link(node_id, link),

@@ -136,8 +136,8 @@ impl Client {
                     return (Some(grant_failure.buffer), Err(grant_failure.error.into()));
                 }
             };
-        let (read_options, remote_destination) =
-            (options.into(), (range_len > 0).then(|| grant.remote()));
+        let read_options = options.into();
+        let remote_destination = (range_len > 0).then(|| grant.remote());
         let operation = match link.digest_kind {
             DigestKind::Blake3 => Operation::Get {
                 read: read_options,

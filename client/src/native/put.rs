@@ -175,10 +175,8 @@ impl PutCall<'_> {
         body_digest: [u8; 32],
         transfer_mode: TransferMode,
     ) -> Request {
-        let (options, content) = (
-            self.options,
-            self.build_content(body_len, body_digest, transfer_mode),
-        );
+        let options = self.options;
+        let content = self.build_content(body_len, body_digest, transfer_mode);
         let operation = match self.object_or_part {
             PutDestination::Object => Operation::Put {
                 headers: options.headers.clone(),

@@ -155,11 +155,9 @@ impl ClientInner {
         };
         shared_link.pending_connect = Some(pending_connect.clone());
         let endpoints = shared_link.endpoints_to_try(&self.config.endpoints);
-        let (domain, config, weak_inner) = (
-            self.domain.clone(),
-            self.config.clone(),
-            Arc::downgrade(self),
-        );
+        let domain = self.domain.clone();
+        let config = self.config.clone();
+        let weak_inner = Arc::downgrade(self);
         tokio::spawn(async move {
             let result = tokio::select! {
                 result = connect_to_first_available(&domain, &config, endpoints) => result,

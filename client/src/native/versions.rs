@@ -212,7 +212,8 @@ mod tests {
     #[test]
     fn selector_rejected_by_old_gateway_is_reported_as_not_implemented() {
         let rejection_with_code = |code: &str| {
-            let (code, message) = (code.to_owned(), String::new());
+            let code = code.to_owned();
+            let message = String::new();
             Error::Refused(Refusal {
                 code,
                 message,

@@ -46,10 +46,8 @@ impl TokenClient {
         if let Some((upload_id, part_number)) = part {
             path_and_query.push_str(&format!("?partNumber={part_number}&uploadId={upload_id}"));
         }
-        let (queue_pair, cookie) = (
-            self.domain.create_queue_pair(PeerAccess::ReadWrite, None)?,
-            rand::random(),
-        );
+        let queue_pair = self.domain.create_queue_pair(PeerAccess::ReadWrite, None)?;
+        let cookie = rand::random();
         let body_len = body.len() as u64;
         let prepare_response = self
             .prepare_and_connect(
@@ -205,10 +203,8 @@ impl TokenClient {
         cookie: u32,
     ) -> Result<ConnectResponse, TokenCallError> {
         let local_address = queue_pair.local_address();
-        let (local_token, psn) = (
-            queue_pair_token(&local_address),
-            Psn::new(local_address.psn),
-        );
+        let local_token = queue_pair_token(&local_address);
+        let psn = Psn::new(local_address.psn);
         let prepare_request = PrepareRequest {
             queue_pair: local_token,
             psn,

@@ -54,7 +54,8 @@ impl AuditSection {
     pub fn to_audit_config(&self) -> Result<AuditConfig> {
         let audit_target = match (&self.file, &self.syslog, &self.webhook) {
             (Some(path), None, None) => {
-                let (path, rotate_bytes) = (path.clone(), self.rotate_size.0);
+                let path = path.clone();
+                let rotate_bytes = self.rotate_size.0;
                 AuditTarget::File(LogFileConfig {
                     path,
                     rotate_bytes,

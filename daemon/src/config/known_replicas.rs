@@ -33,10 +33,8 @@ pub fn save_known_replicas(
     cluster_id: &str,
     replica_addresses: &[HostPort],
 ) -> Result<()> {
-    let (path, text) = (
-        cache_path(config_path),
-        format_cache(cluster_id, replica_addresses),
-    );
+    let path = cache_path(config_path);
+    let text = format_cache(cluster_id, replica_addresses);
     if std::fs::read_to_string(&path).is_ok_and(|existing_text| existing_text == text) {
         return Ok(());
     }

@@ -49,7 +49,8 @@ pub fn find_free_addresses(
             .map(|_| SocketAddr::new(*ip, rng.random_range(PORT_RANGE)))
             .filter(|address| !reserved_addresses.contains(address))
             .find_map(|address| TcpListener::bind(address).ok());
-        let (range_start, range_end) = (PORT_RANGE.start, PORT_RANGE.end);
+        let range_start = PORT_RANGE.start;
+        let range_end = PORT_RANGE.end;
         listeners.push(listener.with_context(|| {
             format!(
                 "{ip} is not an address of this machine, or has no free TCP port between \

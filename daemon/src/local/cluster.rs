@@ -60,8 +60,8 @@ impl LocalCluster {
             &layout.replica_names(),
             &layout.node_names(),
         )?;
-        let (s3_addresses, rdma_endpoints) =
-            (layout.s3_addresses(), layout.gateway_rdma_endpoints()?);
+        let s3_addresses = layout.s3_addresses();
+        let rdma_endpoints = layout.gateway_rdma_endpoints()?;
         let rdma_addresses: Vec<_> = rdma_endpoints
             .iter()
             .map(|endpoints| endpoints.address)
@@ -202,7 +202,8 @@ impl LocalCluster {
         let deadline = Instant::now() + max_wait;
         loop {
             let map = self.metadata.refresh_map().await?;
-            let (healthy_group_count, group_count) = (map.healthy_group_count(), map.groups.len());
+            let healthy_group_count = map.healthy_group_count();
+            let group_count = map.groups.len();
             if healthy_group_count == group_count {
                 return Ok(());
             }

@@ -152,8 +152,8 @@ mod tests {
 
     #[test]
     fn master_key_is_created_once_and_reused() {
-        let (cluster_dir, external_dir) =
-            (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let cluster_dir = tempfile::tempdir().unwrap();
+        let external_dir = tempfile::tempdir().unwrap();
         let default_path = cluster_dir.path().join("master.key");
         let ensure_key_file = |explicit_file: Option<&Path>| {
             ensure_master_key_file(cluster_dir.path(), explicit_file).map(Option::unwrap)

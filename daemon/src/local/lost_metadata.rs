@@ -55,10 +55,8 @@ pub fn ensure_no_intact_majority<'a>(replica_dirs: impl Iterator<Item = &'a Path
     let intact_flags: Vec<bool> = replica_dirs
         .map(|dir| !is_uninitialised(dir).unwrap_or(true))
         .collect();
-    let (intact_count, replica_count) = (
-        intact_flags.iter().filter(|is_intact| **is_intact).count(),
-        intact_flags.len(),
-    );
+    let intact_count = intact_flags.iter().filter(|is_intact| **is_intact).count();
+    let replica_count = intact_flags.len();
     if intact_count > replica_count / 2 {
         bail!(
             "{intact_count} of {replica_count} metadata replicas still have their data, which is a majority: \
@@ -81,7 +79,8 @@ mod tests {
                 .map(|number| format!("{role}-{number}"))
                 .collect::<Vec<_>>()
         };
-        let (replica_names, node_names) = (make_names("meta"), make_names("node"));
+        let replica_names = make_names("meta");
+        let node_names = make_names("node");
         let check_metadata_not_lost =
             || ensure_metadata_not_lost(dir.path(), &replica_names, &node_names);
         check_metadata_not_lost().unwrap();

@@ -85,7 +85,8 @@ impl SupervisedProcess {
     pub fn spawn(spec: ProcessSpec) -> Self {
         let (control_tx, control_rx) = mpsc::channel(8);
         let (state_tx, state_rx) = watch::channel(ProcessState::Starting);
-        let (name, restart_on_exit) = (spec.name.clone(), spec.restart_on_exit);
+        let name = spec.name.clone();
+        let restart_on_exit = spec.restart_on_exit;
         let saved_config_file = spec
             .config_file_to_restore
             .clone()
@@ -326,7 +327,8 @@ impl Supervisor {
     async fn wait_or_kill(&self, child: &mut Child) {
         let max_wait = STOP_TIMEOUT.scaled();
         if timeout(max_wait, child.wait()).await.is_err() {
-            let (process, seconds) = (&self.spec.name, max_wait.as_secs());
+            let process = &self.spec.name;
+            let seconds = max_wait.as_secs();
             tracing::warn!(
                 process,
                 seconds,
@@ -404,10 +406,8 @@ async fn wait_for_restart(
 /// Describes the last log line after `log_offset`, which usually says why the process exited. Bytes
 /// before `log_offset` belong to a previous run.
 fn describe_last_log_line(log_file_path: &Path, log_offset: u64) -> String {
-    let (tail, display_path) = (
-        read_tail(log_file_path, log_offset).unwrap_or_default(),
-        log_file_path.display(),
-    );
+    let tail = read_tail(log_file_path, log_offset).unwrap_or_default();
+    let display_path = log_file_path.display();
     let summary = match tail.lines().rev().find(|line| !line.trim().is_empty()) {
         Some(line) => format!("{display_path} ends with: {}", line.trim()),
         None => format!("it wrote nothing to {display_path}"),

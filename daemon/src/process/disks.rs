@@ -78,7 +78,8 @@ pub async fn resolve_configured_disks<'a>(
     if node_config.disks.is_empty() {
         bail!("the node's configuration lists no disks: add a [[target]] section");
     }
-    let (mut disks, mut unmounted_error) = (Vec::with_capacity(node_config.disks.len()), None);
+    let mut disks = Vec::with_capacity(node_config.disks.len());
+    let mut unmounted_error = None;
     let cluster_id = node_config.cluster.cluster_id()?;
     let disk_ids =
         configured_disk_ids(&node_config.disks, cluster_id, NodeId(node_config.id), map)?;
@@ -312,7 +313,8 @@ mod tests {
 
     #[test]
     fn capacity_is_checked_only_for_new_disks() {
-        let (temp_dir, capacity) = (tempfile::tempdir().unwrap(), ByteSize(1 << 60));
+        let temp_dir = tempfile::tempdir().unwrap();
+        let capacity = ByteSize(1 << 60);
         let dir = temp_dir.path().join("target");
         assert!(check_capacity_fits_filesystem(&dir, capacity).is_err());
         assert!(

@@ -26,7 +26,8 @@ pub async fn reject_duplicate_id(
     map: &ClusterMap,
     listen_endpoints: &[ListenEndpoint],
 ) -> Result<()> {
-    let (node_id, cluster_id) = (NodeId(node_config.id), node_config.cluster.cluster_id()?);
+    let node_id = NodeId(node_config.id);
+    let cluster_id = node_config.cluster.cluster_id()?;
     let Some(registered_node) = map.nodes.get(&node_id) else {
         return Ok(());
     };

@@ -85,14 +85,10 @@ pub async fn run(
     exclude_memory_from_core_dumps();
     let mut signals = ShutdownSignals::install(arguments.end_with_stdin)?;
     let mut encoder = codec::open_encoder(&gateway_file.codec)?;
-    let (gateway_settings, base_http_config) = (
-        gateway_config(&gateway_file, &encoder)?,
-        build_http_config(&gateway_file)?,
-    );
-    let (mut admin_settings, keys_config) = (
-        build_admin_config(&gateway_file)?,
-        gateway_settings.keys.clone(),
-    );
+    let gateway_settings = gateway_config(&gateway_file, &encoder)?;
+    let base_http_config = build_http_config(&gateway_file)?;
+    let mut admin_settings = build_admin_config(&gateway_file)?;
+    let keys_config = gateway_settings.keys.clone();
     admin_settings.deployment =
         super::deployment::detect_deployment(&config_path, arguments.end_with_stdin);
     let audit_log = open_audit_log(&gateway_file)?;
@@ -304,8 +300,9 @@ async fn serve_until_shutdown(
         let mut stop_receiver = stop_receiver.clone();
         async move { drop(stop_receiver.wait_for(|should_stop| *should_stop).await) }
     };
-    let (http_stop_signal, rdma_stop_signal, console_stop_signal) =
-        (wait_for_stop(), wait_for_stop(), wait_for_stop());
+    let http_stop_signal = wait_for_stop();
+    let rdma_stop_signal = wait_for_stop();
+    let console_stop_signal = wait_for_stop();
     let wait_for_shutdown = async {
         tokio::select! {
             () = wait_for_signal_and_drain(gateway, gateway_file.drain.0, signals) => {}

@@ -21,7 +21,8 @@ pub(super) fn apply_and_reload_on_sighup<T: ProcessFile + LogOptions>(
     if std::io::stdin().is_terminal() {
         return Ok(());
     }
-    let (mut sighup_signal, arguments) = (signal(SignalKind::hangup())?, arguments.clone());
+    let mut sighup_signal = signal(SignalKind::hangup())?;
+    let arguments = arguments.clone();
     tokio::spawn(async move {
         while sighup_signal.recv().await.is_some() {
             let reload_result = arguments.read_config_file::<T>().and_then(|(path, file)| {

@@ -37,7 +37,8 @@ pub fn required_descriptor_count(meta_file: &MetaFile) -> usize {
 /// Runs the replica until shutdown is requested, or its Raft core or store fails.
 pub async fn run(arguments: ProcessArguments) -> Result<()> {
     let (config_path, meta_file) = arguments.read_config_file::<MetaFile>()?;
-    let (readiness, ready_address) = (Readiness::new(), meta_file.ready_listen.clone());
+    let readiness = Readiness::new();
+    let ready_address = meta_file.ready_listen.clone();
     tokio::select! {
         biased;
         Err(error) = readiness.serve(ready_address.as_ref()) => Err(error),
@@ -163,10 +164,8 @@ pub(super) fn build_server_config(
         .map(|path| config::read_toml_file::<Credentials>(path))
         .transpose()?;
     let peers = parse_peers(meta_file)?;
-    let (cluster_id, cluster_key) = (
-        meta_file.cluster.cluster_id()?,
-        meta_file.cluster.read_cluster_key()?,
-    );
+    let cluster_id = meta_file.cluster.cluster_id()?;
+    let cluster_key = meta_file.cluster.read_cluster_key()?;
     let listen_address = resolve_or_use_wildcard(&meta_file.listen).context("listen")?;
     Ok(MetadataServerConfig {
         index_group_count: meta_file.index_groups,

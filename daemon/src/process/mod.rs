@@ -138,10 +138,8 @@ impl ShutdownSignals {
     /// Installs the signal handlers. From now on, SIGINT and SIGTERM no longer terminate the
     /// process directly. With `end_with_stdin`, closing standard input also requests a shutdown.
     pub fn install(end_with_stdin: bool) -> Result<Self> {
-        let (sigint, sigterm) = (
-            signal(SignalKind::interrupt())?,
-            signal(SignalKind::terminate())?,
-        );
+        let sigint = signal(SignalKind::interrupt())?;
+        let sigterm = signal(SignalKind::terminate())?;
         let stdin_closed_receiver = end_with_stdin.then(|| {
             let (closed_sender, closed_receiver) = oneshot::channel();
             // Use a dedicated thread: reading standard input cannot be cancelled, and must not
@@ -202,11 +200,9 @@ mod tests {
                 .and_then(|text| text.strip_prefix("toml"));
             toml::from_str(text.expect("the section has a TOML example")).expect(role)
         }
-        let (meta, node, gateway): (MetaFile, NodeFile, GatewayFile) = (
-            parse_example("meta"),
-            parse_example("node"),
-            parse_example("gateway"),
-        );
+        let meta: MetaFile = parse_example("meta");
+        let node: NodeFile = parse_example("node");
+        let gateway: GatewayFile = parse_example("gateway");
         for cluster_section in [meta.cluster, node.cluster, gateway.cluster] {
             assert!(cluster_section.cluster_id().is_ok());
         }

@@ -62,7 +62,8 @@ pub fn required_descriptor_count(node_file: &NodeFile) -> usize {
 /// would restart it if it exited. The node resumes when an operator returns it to service.
 pub async fn run(arguments: ProcessArguments) -> Result<()> {
     let (config_path, node_file) = arguments.read_config_file::<NodeFile>()?;
-    let (readiness, ready_address) = (Readiness::new(), node_file.ready_listen.clone());
+    let readiness = Readiness::new();
+    let ready_address = node_file.ready_listen.clone();
     tokio::select! {
         biased;
         Err(error) = readiness.serve(ready_address.as_ref()) => Err(error),
@@ -217,8 +218,10 @@ async fn open_disks_and_register<'a>(
         tenfour_metadata_client::dir::create_durably(&disk.dir)
             .context("failed to create the directory of a new disk")?;
     }
-    let (node_id, epoch) = (NodeId(node_file.id), map.epoch);
-    let (disk_configs, missing_disk_timeout) = (config.disks.clone(), config.missing_disk_timeout);
+    let node_id = NodeId(node_file.id);
+    let epoch = map.epoch;
+    let disk_configs = config.disks.clone();
+    let missing_disk_timeout = config.missing_disk_timeout;
     let to_opening_disk = |disk: &DiskConfig| OfflineDisk {
         disk: disk.id,
         dir: disk.dir.display().to_string(),
@@ -292,10 +295,8 @@ async fn heartbeat_while_running<T, B: Future>(
     operation: impl Future<Output = T>,
 ) -> T {
     let heartbeat_interval = Duration::from_millis(NODE_HEARTBEAT_MS).scaled();
-    let (mut operation, mut heartbeat_timer) = (
-        pin!(operation),
-        interval_at(Instant::now() + initial_delay, heartbeat_interval),
-    );
+    let mut operation = pin!(operation);
+    let mut heartbeat_timer = interval_at(Instant::now() + initial_delay, heartbeat_interval);
     loop {
         let send_next_heartbeat = async {
             heartbeat_timer.tick().await;
@@ -509,12 +510,10 @@ async fn heartbeat_loop(
     let node_id = NodeId(node_file.id);
     let mut heartbeat_timer = interval(Duration::from_millis(NODE_HEARTBEAT_MS).scaled());
     heartbeat_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut poisoned_disks_watch, mut open_disks_watch) =
-        (node.watch_poisoned_disks(), node.watch_open_disks());
-    let (mut unconfigured_disks, mut log_limiter) = (
-        UnconfiguredDisks::new(node_id, *missing_disk_timeout),
-        LogLimiter::default(),
-    );
+    let mut poisoned_disks_watch = node.watch_poisoned_disks();
+    let mut open_disks_watch = node.watch_open_disks();
+    let mut unconfigured_disks = UnconfiguredDisks::new(node_id, *missing_disk_timeout);
+    let mut log_limiter = LogLimiter::default();
     loop {
         // Wake up before the next tick if a disk is marked lost (poisoned) or finishes opening.
         tokio::select! {
@@ -576,8 +575,8 @@ async fn heartbeat_loop(
         if !readiness.is_ready() && registration.is_included_in(&map) {
             readiness.set(check_caught_up(node, &tasks.repair, &map, node_id));
         }
-        let (repair_progress, gc_progress) =
-            (tasks.repair.progress(), tasks.garbage_collector.progress());
+        let repair_progress = tasks.repair.progress();
+        let gc_progress = tasks.garbage_collector.progress();
         let scrub_progress = tasks.scrub.progress();
         let heartbeat = Heartbeat {
             node: node_id,
@@ -639,8 +638,10 @@ mod tests {
 
     #[tokio::test]
     async fn opening_heartbeats_start_after_delay_and_repeat() {
-        let (start_time, initial_delay) = (Instant::now(), Duration::from_millis(300));
-        let (heartbeat_times, second_heartbeat_sent) = (Mutex::new(Vec::new()), Notify::new());
+        let start_time = Instant::now();
+        let initial_delay = Duration::from_millis(300);
+        let heartbeat_times = Mutex::new(Vec::new());
+        let second_heartbeat_sent = Notify::new();
         let send_heartbeat = async || {
             let mut heartbeat_times = heartbeat_times.lock().unwrap();
             heartbeat_times.push(start_time.elapsed());

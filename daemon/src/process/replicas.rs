@@ -53,7 +53,8 @@ async fn save_addresses(config_path: &Path, cluster_id: &str, replica_addresses:
     if replica_addresses.is_empty() {
         return;
     }
-    let (config_path, cluster_id) = (config_path.to_owned(), cluster_id.to_owned());
+    let config_path = config_path.to_owned();
+    let cluster_id = cluster_id.to_owned();
     let save_task = tokio::task::spawn_blocking(move || {
         save_known_replicas(&config_path, &cluster_id, &replica_addresses)
     });

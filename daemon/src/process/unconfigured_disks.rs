@@ -214,7 +214,8 @@ mod tests {
         for (replace_lost, expected_lost_disks) in
             [(true, vec![]), (false, vec![DiskId(1_000_000)])]
         {
-            let (dir, capacity) = (temp_dir.path().join("unread"), ByteSize(128 << 20));
+            let dir = temp_dir.path().join("unread");
+            let capacity = ByteSize(128 << 20);
             let section = DiskSection {
                 id: 1,
                 automatic_id: false,

@@ -204,7 +204,8 @@ impl Validate for NodeFile {
             require_min_size("repair_memory", self.repair_memory, REPAIR_BYTES_MIN)?;
         }
         ensure!(!self.disks.is_empty(), "the node has no disks");
-        let (mut seen_dirs, mut seen_ids) = (BTreeSet::new(), BTreeSet::new());
+        let mut seen_dirs = BTreeSet::new();
+        let mut seen_ids = BTreeSet::new();
         for disk in &self.disks {
             ensure!(
                 seen_dirs.insert(&disk.dir),

@@ -20,10 +20,8 @@ const REQUEST_BACKOFF_MIN_MAX: (Duration, Duration) =
 
 /// Calls `connect` until it succeeds or fails with a non-transient error.
 pub async fn connect_when_ready(connect: impl AsyncFn() -> Result<Metadata>) -> Result<Metadata> {
-    let (mut log_limiter, mut backoff) = (
-        LogLimiter::default(),
-        Backoff::new(CONNECT_BACKOFF_MIN_MAX.0, CONNECT_BACKOFF_MIN_MAX.1),
-    );
+    let mut log_limiter = LogLimiter::default();
+    let mut backoff = Backoff::new(CONNECT_BACKOFF_MIN_MAX.0, CONNECT_BACKOFF_MIN_MAX.1);
     loop {
         match connect().await {
             Err(error) if is_transient(&error) => {
@@ -48,10 +46,8 @@ pub async fn connect_when_ready(connect: impl AsyncFn() -> Result<Metadata>) -> 
 pub(super) async fn retry_until_response<T, A: Future<Output = Result<T, MetadataError>>>(
     send_request: impl Fn() -> A,
 ) -> Result<T, MetadataError> {
-    let (mut log_limiter, mut backoff) = (
-        LogLimiter::default(),
-        Backoff::new(REQUEST_BACKOFF_MIN_MAX.0, REQUEST_BACKOFF_MIN_MAX.1),
-    );
+    let mut log_limiter = LogLimiter::default();
+    let mut backoff = Backoff::new(REQUEST_BACKOFF_MIN_MAX.0, REQUEST_BACKOFF_MIN_MAX.1);
     loop {
         match send_request().await {
             Err(error) if error.is_retryable() => {

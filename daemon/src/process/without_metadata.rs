@@ -26,7 +26,8 @@ pub(super) async fn serve_backups_until<T>(
     listen_endpoints: &[ListenEndpoint],
     connect_future: impl Future<Output = T>,
 ) -> T {
-    let (mut connect_future, mut log_limiter) = (pin!(connect_future), LogLimiter::default());
+    let mut connect_future = pin!(connect_future);
+    let mut log_limiter = LogLimiter::default();
     loop {
         let delayed_start = async {
             sleep(BACKUP_ONLY_DELAY.scaled()).await;
@@ -72,13 +73,15 @@ async fn start_backup_only_node(
     node_file: &NodeFile,
     listen_endpoints: &[ListenEndpoint],
 ) -> Result<Option<Node>> {
-    let (cluster_id, node_id) = (node_file.cluster.cluster_id()?, NodeId(node_file.id));
+    let cluster_id = node_file.cluster.cluster_id()?;
+    let node_id = NodeId(node_file.id);
     let to_disk_config = |section: &DiskSection| {
         let superblock = read_superblock_from_dir(&section.dir).ok().flatten();
         let superblock = superblock.filter(|superblock| {
             (superblock.cluster_id, superblock.node_id) == (cluster_id, node_id)
         })?;
-        let (dir, capacity_bytes) = (section.dir.clone(), section.capacity_bytes());
+        let dir = section.dir.clone();
+        let capacity_bytes = section.capacity_bytes();
         Some(DiskConfig {
             id: superblock.disk_id,
             dir,

@@ -33,10 +33,8 @@ pub fn buckets_using_key(config: &Config, key_id: &str) -> Vec<String> {
 /// the counters summed over all gateways.
 pub fn key_status_lines(config: &Config, gateway_totals: Option<&Counters>) -> Vec<String> {
     let keyring = Keyring::from_config(config);
-    let (key_count, pending_deletion_count) = (
-        keyring.keys().count(),
-        keyring.keys().filter(is_pending_deletion).count(),
-    );
+    let key_count = keyring.keys().count();
+    let pending_deletion_count = keyring.keys().filter(is_pending_deletion).count();
     let mut lines = Vec::new();
     if key_count > 0 {
         let master_key_ids_text = keyring

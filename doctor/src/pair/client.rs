@@ -40,7 +40,8 @@ pub async fn check_network_path(
     host_config: &HostConfig,
     peer: &str,
 ) -> Result<Vec<Finding>> {
-    let (cluster_key, peer_host_port) = (cluster_key(host_config)?, parse_peer_address(peer)?);
+    let cluster_key = cluster_key(host_config)?;
+    let peer_host_port = parse_peer_address(peer)?;
     let connect_timeout = CONNECT_TIMEOUT.scaled();
     let connect_result = timeout(
         connect_timeout,
@@ -54,10 +55,8 @@ pub async fn check_network_path(
              and UDP to that port"
         )
     })?;
-    let (local_ip, raw_peer_address) = (
-        stream.local_addr()?.ip().to_canonical(),
-        stream.peer_addr()?,
-    );
+    let local_ip = stream.local_addr()?.ip().to_canonical();
+    let raw_peer_address = stream.peer_addr()?;
     let peer_address = SocketAddr::new(
         raw_peer_address.ip().to_canonical(),
         raw_peer_address.port(),
@@ -121,15 +120,15 @@ async fn check_latency_and_clock_skew(
 ) -> Result<Vec<Finding>> {
     let mut round_trips_and_skews = Vec::with_capacity(CLOCK_SAMPLE_COUNT);
     for _ in 0..CLOCK_SAMPLE_COUNT {
-        let (start_time, sent_at_micros) = (Instant::now(), now_micros());
+        let start_time = Instant::now();
+        let sent_at_micros = now_micros();
         session.send(&TimeRequest).await?;
         let peer_response: Option<u64> = timeout(CONNECT_TIMEOUT.scaled(), session.receive())
             .await
             .context("timed out waiting for the peer to report its clock")??;
-        let (round_trip, peer_time_micros) = (
-            start_time.elapsed(),
-            peer_response.context("the peer closed the connection during the clock check")?,
-        );
+        let round_trip = start_time.elapsed();
+        let peer_time_micros =
+            peer_response.context("the peer closed the connection during the clock check")?;
         round_trips_and_skews.push((
             round_trip,
             peer_time_micros.abs_diff(sent_at_micros + round_trip.as_micros() as u64 / 2),
@@ -226,7 +225,8 @@ fn mtu_findings(
     largest_echoed_bytes: Option<usize>,
     needs_rdma: bool,
 ) -> Vec<Finding> {
-    let (peer_ip, port) = (peer_address.ip(), peer_address.port());
+    let peer_ip = peer_address.ip();
+    let port = peer_address.port();
     let mut findings = Vec::new();
     let min_host_mtu = local_mtu.min(peer_mtu);
     if local_mtu != peer_mtu {
@@ -385,7 +385,8 @@ mod tests {
 
     #[test]
     fn severity_grows_with_clock_skew() {
-        let (peer_ip, round_trip) = ("10.0.0.5".parse().unwrap(), Duration::from_millis(1));
+        let peer_ip = "10.0.0.5".parse().unwrap();
+        let round_trip = Duration::from_millis(1);
         let severity_for_skew = |skew_seconds| {
             skew_finding(Duration::from_secs(skew_seconds), round_trip, peer_ip).severity
         };

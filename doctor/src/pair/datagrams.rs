@@ -92,7 +92,8 @@ pub async fn probe_path_mtu(
     {
         return Ok(Some(max_bytes));
     }
-    let (mut largest_echoed_bytes, mut smallest_lost_bytes) = (PACKET_BYTES_MIN, max_bytes);
+    let mut largest_echoed_bytes = PACKET_BYTES_MIN;
+    let mut smallest_lost_bytes = max_bytes;
     while smallest_lost_bytes - largest_echoed_bytes > 1 {
         let probe_bytes = largest_echoed_bytes.midpoint(smallest_lost_bytes);
         if send_and_await_echo(&socket, session_token, probe_bytes - header_bytes).await {
@@ -109,10 +110,8 @@ async fn send_and_await_echo(
     session_token: [u8; 16],
     payload_bytes: usize,
 ) -> bool {
-    let (mut datagram, mut response) = (
-        vec![0; payload_bytes.max(session_token.len())],
-        vec![0; PACKET_BYTES_MAX],
-    );
+    let mut datagram = vec![0; payload_bytes.max(session_token.len())];
+    let mut response = vec![0; PACKET_BYTES_MAX];
     datagram[..session_token.len()].copy_from_slice(&session_token);
     for _ in 0..ATTEMPTS_PER_SIZE {
         if let Err(error) = socket.send(&datagram).await
@@ -152,10 +151,8 @@ pub fn find_outgoing_interface(
     };
     let matching_routes = route_table.lines().skip(1).filter_map(|line| {
         let columns: Vec<&str> = line.split_whitespace().collect();
-        let (destination, mask) = (
-            parse_hex_ipv4(columns.get(1)?)?,
-            parse_hex_ipv4(columns.get(7)?)?,
-        );
+        let destination = parse_hex_ipv4(columns.get(1)?)?;
+        let mask = parse_hex_ipv4(columns.get(7)?)?;
         let interface = (*columns.first()?).to_owned();
         (peer_ipv4.to_bits() & mask == destination).then_some((mask, interface))
     });

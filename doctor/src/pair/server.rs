@@ -90,11 +90,9 @@ async fn serve_peer(
     peer_address: SocketAddr,
 ) -> Result<()> {
     let local_address = stream.local_addr()?;
-    let (local_ip, peer_ip, session_token) = (
-        local_address.ip().to_canonical(),
-        peer_address.ip().to_canonical(),
-        rand::random(),
-    );
+    let local_ip = local_address.ip().to_canonical();
+    let peer_ip = peer_address.ip().to_canonical();
+    let session_token = rand::random();
     let mut session = DoctorSession::handshake(stream, cluster_key, HandshakeRole::Server).await?;
     let echo_socket = bind_no_fragment(SocketAddr::new(local_ip, local_address.port())).await;
     let echo_socket =
@@ -140,7 +138,8 @@ pub(super) async fn open_test_ports(
     local_ip: IpAddr,
 ) -> (Vec<TestPort>, Vec<TcpListener>) {
     let is_loopback = |ip: IpAddr| ip.to_canonical().is_loopback();
-    let (mut test_ports, mut listeners) = (Vec::new(), Vec::new());
+    let mut test_ports = Vec::new();
+    let mut listeners = Vec::new();
     for role in &host_config.roles {
         for endpoint in role.all_endpoints().filter(|endpoint| endpoint.is_tcp) {
             let listen_address = match &endpoint.address {

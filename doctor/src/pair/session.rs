@@ -99,7 +99,8 @@ impl DoctorSession {
     }
 
     pub async fn send(&mut self, message: &impl Serialize) -> Result<()> {
-        let (mut line, mut ciphertext) = (serde_json::to_vec(message)?, Vec::new());
+        let mut line = serde_json::to_vec(message)?;
+        let mut ciphertext = Vec::new();
         line.push(b'\n');
         self.encryptor
             .seal([&line[..]], usize::MAX, &mut ciphertext);

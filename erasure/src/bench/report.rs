@@ -148,7 +148,8 @@ impl fmt::Display for Report {
             measured_ratio,
         } in &self.goal_results
         {
-            let (subject, baseline) = (goal.subject, goal.baseline);
+            let subject = goal.subject;
+            let baseline = goal.baseline;
             let size_and_cache_label = format!(
                 "{} {}",
                 format_size(goal.shard_bytes),

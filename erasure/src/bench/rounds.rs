@@ -34,7 +34,8 @@ pub fn measure(
     let mut candidates = builtin_candidates();
     candidates.extend(baselines(options)?);
     let mut stripe_memory = StripeMemory::new()?;
-    let (mut results, mut goal_results) = (Vec::new(), Vec::new());
+    let mut results = Vec::new();
+    let mut goal_results = Vec::new();
     for shard_bytes in options.shard_bytes.iter().copied() {
         report_progress(&format!("{shard_bytes}-byte shards: verifying outputs"));
         let mut stripes = stripe_memory.stripes(shard_bytes);
@@ -198,7 +199,8 @@ fn measure_gb_per_s(
 ) -> f64 {
     let shard_bytes = stripes.first().map_or(0, |stripe| stripe[0].len());
     let stripes_per_clock_read = (BYTES_PER_CLOCK_READ / (shard_bytes * DATA_SHARDS)).max(1);
-    let (mut stripes_processed, start_time) = (0_usize, thread_cpu_time());
+    let mut stripes_processed = 0_usize;
+    let start_time = thread_cpu_time();
     loop {
         for _ in 0..stripes_per_clock_read {
             *next_stripe_index = (*next_stripe_index + 1) % stripes.len();

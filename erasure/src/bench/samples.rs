@@ -30,7 +30,8 @@ impl ThroughputSamples {
             all_series
                 .find(|series| series.kernel == candidate_name && series.operation == operation)
         };
-        let (subject_series, baseline_series) = (find_series(subject)?, find_series(baseline)?);
+        let subject_series = find_series(subject)?;
+        let baseline_series = find_series(baseline)?;
         Some(median(
             subject_series
                 .gb_per_s_by_round

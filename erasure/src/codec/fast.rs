@@ -143,8 +143,8 @@ impl Codec for KernelCodec {
         shards_to_rebuild: &mut [RebuiltShard<'_>],
     ) -> Result<(), CodecError> {
         let shard_bytes = check::validate_reconstruct_verified(present_shards, shards_to_rebuild)?;
-        let (mut outputs, mut output_sums) =
-            (OutputShards::default(), [const { None }; PARITY_SHARDS]);
+        let mut outputs = OutputShards::default();
+        let mut output_sums = [const { None }; PARITY_SHARDS];
         for (output_sums_entry, RebuiltShard { index, bytes, sums }) in
             output_sums.iter_mut().zip(shards_to_rebuild)
         {

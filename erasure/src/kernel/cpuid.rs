@@ -39,7 +39,8 @@ fn unified_l2_bytes(leaf: u32, subleaf: u32) -> Option<usize> {
         return None;
     }
     let cache_descriptor = __cpuid_count(leaf, subleaf);
-    let (cache_type, cache_level) = (cache_descriptor.eax & 31, cache_descriptor.eax >> 5 & 7);
+    let cache_type = cache_descriptor.eax & 31;
+    let cache_level = cache_descriptor.eax >> 5 & 7;
     if (cache_type, cache_level) != (3, 2) {
         return None;
     }

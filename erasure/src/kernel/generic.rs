@@ -77,7 +77,8 @@ pub(super) unsafe fn compute_parity<V: Vector>(
     let [d0, d1, d2, d3, d4, d5, d6, d7, d8, d9] = *data;
     // SAFETY: guaranteed by the caller.
     unsafe {
-        let (a0, b0) = (d0.add(d1), d1);
+        let a0 = d0.add(d1);
+        let b0 = d1;
         let a1 = d2.add(d3);
         let b1 = d3.add(a1.multiply(constants.by_2));
         let a2 = d4.add(d5);

@@ -416,7 +416,8 @@ impl<P: AsRef<[u8]>> PoolState<P> {
     /// stream's run ends.
     fn hash_batch(&self, active_streams: &mut [ActiveStream<P>]) {
         let started_at = Instant::now();
-        let (mut total_bytes, mut bytes_per_stream) = (0, 0);
+        let mut total_bytes = 0;
+        let mut bytes_per_stream = 0;
         while bytes_per_stream < BATCH_BYTES_PER_STREAM
             && active_streams
                 .iter()
@@ -640,7 +641,8 @@ mod tests {
     #[tokio::test]
     async fn dropped_stream_releases_buffers() {
         let threads = start_threads(4, 1);
-        let (other_stream, stream) = (threads.open_stream(true), threads.open_stream(true));
+        let other_stream = threads.open_stream(true);
+        let stream = threads.open_stream(true);
         let pending_hash = stream.submitter().submit(0, [test_data(1000, 1)]);
         let submitter = stream.submitter();
         assert!(

@@ -331,7 +331,8 @@ mod tests {
             .map(|index| (index * 7 % 251) as u8)
             .collect();
         let expected_digests = etag_factory.digest_bytes(&bytes, MD5_AND_CRC64_OPTIONS, &counters);
-        let (mut seen_etags, pool) = (Vec::new(), BufferPool::new(65_508));
+        let mut seen_etags = Vec::new();
+        let pool = BufferPool::new(65_508);
         for (needs_md5, needs_crc64, uses_random_etag) in [
             (false, true, false),
             (true, true, true),

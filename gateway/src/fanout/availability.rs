@@ -269,7 +269,8 @@ impl<'a> UnavailableDisks<'a> {
             return true;
         }
         let node_and_disk_of = |index: ShardIndex| {
-            let (disk, shard_number) = (shard_disks[index.get()], index.get() as u32);
+            let disk = shard_disks[index.get()];
+            let shard_number = index.get() as u32;
             let known_location = disk.and_then(|disk| Some((self.map.node_of(disk)?, disk)));
             known_location.unwrap_or((NodeId(u32::MAX - shard_number), DiskId(0)))
         };

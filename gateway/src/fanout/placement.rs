@@ -281,7 +281,8 @@ impl Placement {
         map: &ClusterMap,
         deadline: Instant,
     ) -> Option<Vec<Option<Credit>>> {
-        let (nodes, credit_pool) = (&gateway_state.nodes, gateway_state.nodes.credit_pool());
+        let nodes = &gateway_state.nodes;
+        let credit_pool = gateway_state.nodes.credit_pool();
         let mut requested_nodes: Vec<NodeId> = Vec::with_capacity(TOTAL_SHARDS);
         let mut gets_credit_by_shard = [false; TOTAL_SHARDS];
         for ((_, disk), gets_credit) in self.initial_locations().zip(&mut gets_credit_by_shard) {

@@ -68,11 +68,9 @@ impl Fanout<'_> {
             .map(|attempt| attempt.disk)
             .collect();
         let tried_disks: Vec<DiskId> = shard_attempts.map(|attempt| attempt.disk).collect();
-        let (disks_to_avoid, fill_levels, seed) = (
-            self.disks_to_spread_away_from(shard_index, &unavailable_disks),
-            nodes.disk_fill_levels(),
-            rand::random(),
-        );
+        let disks_to_avoid = self.disks_to_spread_away_from(shard_index, &unavailable_disks);
+        let fill_levels = nodes.disk_fill_levels();
+        let seed = rand::random();
         let mut shard_disks = self.expected_disks();
         shard_disks[shard_index.get()] = None;
         let other_shard_disks: Vec<DiskId> = shard_disks.into_iter().flatten().collect();

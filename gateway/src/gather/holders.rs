@@ -166,7 +166,8 @@ impl Gather {
             // Stop waiting early if responses that arrive during the backoff make the stripe
             // readable. A rejection does not end the backoff: a busy node that is retried at once
             // would only reject the fetch again.
-            let (inbox, retry_at) = (self.inbox.clone(), Instant::now() + backoff);
+            let inbox = self.inbox.clone();
+            let retry_at = Instant::now() + backoff;
             while self.try_plan_fetches().is_none()
                 && let Ok(responses) = timeout_at(retry_at, inbox.wait_and_take(1)).await
             {

@@ -67,7 +67,8 @@ pub(crate) async fn gather_many(
         .into_iter()
         .map(|count| vec![None; count.max(1)])
         .collect();
-    let (requests, inbox) = (split_into_requests(&fetches), Inbox::new());
+    let requests = split_into_requests(&fetches);
+    let inbox = Inbox::new();
     let request_bytes =
         |request: &&[ShardFetch<'_>]| request.iter().map(|fetch| fetch.blocks.len()).sum();
     let buffer_lengths: Vec<usize> = requests.iter().map(request_bytes).collect();
@@ -91,10 +92,8 @@ pub(crate) async fn gather_many(
         };
         let mut response_data = Bytes::from_owner(grant.seal().await.into_buffer().freeze());
         for (fetch, checksum_table) in requests[tag].iter().zip(checksum_tables) {
-            let (block_bytes, blocks_start) = (
-                response_data.split_to(fetch.blocks.len()),
-                fetch.blocks.start,
-            );
+            let block_bytes = response_data.split_to(fetch.blocks.len());
+            let blocks_start = fetch.blocks.start;
             let shard_index = fetch.shard_ref.index;
             if checksum_table.is_ok_and(|checksum_table| {
                 are_blocks_intact(
@@ -157,10 +156,8 @@ fn plan_fetches<'a>(
     gateway_state: &GatewayState,
     ranges: &'a [(Arc<StripeRow>, Range<usize>)],
 ) -> (Vec<ShardFetch<'a>>, Vec<usize>) {
-    let (map, health_view) = (
-        gateway_state.metadata.map(),
-        gateway_state.nodes.view_for_reading(),
-    );
+    let map = gateway_state.metadata.map();
+    let health_view = gateway_state.nodes.view_for_reading();
     let plan_range = |range_index: usize| -> Option<Vec<ShardFetch<'a>>> {
         let (stripe_row, range) = &ranges[range_index];
         let geometry =
@@ -188,7 +185,8 @@ fn plan_fetches<'a>(
         });
         fetches.collect()
     };
-    let (mut fetches, mut chunk_counts) = (Vec::new(), Vec::new());
+    let mut fetches = Vec::new();
+    let mut chunk_counts = Vec::new();
     for range_index in 0..ranges.len() {
         let range_fetches = plan_range(range_index).unwrap_or_default();
         chunk_counts.push(range_fetches.len());
@@ -224,7 +222,8 @@ fn split_into_requests<'a, 'row>(
 ) -> Vec<&'a [ShardFetch<'row>]> {
     let mut requests = Vec::new();
     while let Some(first_fetch) = fetches.first() {
-        let (mut data_bytes, mut response_bytes) = (0, FRAMING_BYTES_MAX);
+        let mut data_bytes = 0;
+        let mut response_bytes = FRAMING_BYTES_MAX;
         let fitting_fetches = fetches.iter().take_while(|fetch| {
             let block_count = fetch.stripe_row.shard_bytes().div_ceil(CRC_BLOCK_BYTES);
             data_bytes += fetch.blocks.len();

@@ -118,8 +118,8 @@ impl Gateway {
                 // A split of the metadata group may have moved the key to another group since the
                 // query was built.
                 if !groups_may_have_split || metadata.group_of(bucket, key) == group_id {
-                    let (read_request, view_and_ticket) =
-                        ((key, None, range), (view, read_ticket.clone()));
+                    let read_request = (key, None, range);
+                    let view_and_ticket = (view, read_ticket.clone());
                     let result = self.open_looked_up_version(
                         authorizer,
                         &authorization,
@@ -172,7 +172,8 @@ impl Gateway {
     }
 
     async fn fetch_as_batch(&self, readers: &mut [(usize, &mut ObjectReader)]) {
-        let (mut steps, mut ranges) = (Vec::new(), Vec::new());
+        let mut steps = Vec::new();
+        let mut ranges = Vec::new();
         for (_, reader) in readers {
             if let Some((segment, step)) = reader.plan_single_step_read() {
                 ranges.push((segment.stripe_row.clone(), step.stored_range.clone()));

@@ -95,8 +95,8 @@ impl ObjectReader {
         let is_cached = self.current_segment().await.is_ok_and(|segment| {
             let step = self.plan_next_step(&segment, STRIPE_DATA_BYTES_MAX);
             let last_byte_range = step.stored_range.end - 1..step.stored_range.end;
-            let (cache, paged_extent) =
-                (&self.gateway.state.cache, self.paged_extent_for(&segment));
+            let cache = &self.gateway.state.cache;
+            let paged_extent = self.paged_extent_for(&segment);
             cache
                 .first_cached_page_index(paged_extent, last_byte_range)
                 .is_some()
@@ -177,7 +177,8 @@ impl ObjectReader {
             .map(|span| (find_holder(span.shard), span.within))
             .collect();
         let deadline = Instant::now() + gateway_state.nodes.delivery_hedge_delay();
-        let (mut chunks, mut chunk_sources) = (Vec::new(), Vec::new());
+        let mut chunks = Vec::new();
+        let mut chunk_sources = Vec::new();
         let mut offset_in_range = self.fetch_offset - direct_read.range_start;
         for (holder, payload_range) in holders {
             let mut chunk_source = None;
@@ -285,7 +286,8 @@ impl DirectStripe for PlannedStripe {
         destinations: &[Option<Destination>],
         digest_kind: DigestKind,
     ) -> Vec<Option<[u8; 32]>> {
-        let (mut connection_requests, mut dc_deliveries) = (Vec::new(), Vec::new());
+        let mut connection_requests = Vec::new();
+        let mut dc_deliveries = Vec::new();
         let hedge_delay = self.gateway.state.nodes.delivery_hedge_delay();
         for (chunk_index, (source, destination)) in
             self.chunk_sources.iter().zip(destinations).enumerate()
@@ -332,7 +334,8 @@ impl DirectStripe for PlannedStripe {
     }
 
     fn read_through_gateway(&self, range: Range<u64>) -> Box<dyn BodyStream> {
-        let (start, end_offset) = (self.range_start + range.start, self.range_start + range.end);
+        let start = self.range_start + range.start;
+        let end_offset = self.range_start + range.end;
         Box::new(FallbackReader(ObjectReader {
             gateway: self.gateway.clone(),
             object_version: self.object_version.clone(),
@@ -377,11 +380,13 @@ async fn deliver_until_stalled(
     requests: Vec<DeliveryRequest<'_>>,
     hedge_delay: Duration,
 ) -> Vec<(usize, [u8; 32])> {
-    let (inbox, mut pending_count) = (Inbox::new(), 0);
+    let inbox = Inbox::new();
+    let mut pending_count = 0;
     for request in requests {
         pending_count += usize::from(request.send(&inbox).is_ok());
     }
-    let (mut delivered_chunks, mut last_response_at) = (Vec::new(), Instant::now());
+    let mut delivered_chunks = Vec::new();
+    let mut last_response_at = Instant::now();
     while pending_count > 0 {
         let responses = timeout_at(
             last_response_at + hedge_delay,
@@ -421,7 +426,8 @@ async fn deliver_in_two_phases(
 ) -> Option<(usize, [u8; 32])> {
     let inbox = Inbox::new();
     let next_response = || async { inbox.wait_and_take(1).await.pop() };
-    let (link, chunk_index) = (request.link, request.chunk_index);
+    let link = request.link;
+    let chunk_index = request.chunk_index;
     let deliver_request_id = request.send(&inbox).ok()?;
     let ready_response: DeliveryResponse = timeout(hedge_delay, next_response()).await.ok()??;
     ready_response.result.ok()?;

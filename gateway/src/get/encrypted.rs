@@ -162,7 +162,8 @@ impl EncryptedPackages {
             }
             return package;
         }
-        let (mut package, mut missing_bytes) = (Vec::with_capacity(PACKAGE_BYTES), PACKAGE_BYTES);
+        let mut package = Vec::with_capacity(PACKAGE_BYTES);
+        let mut missing_bytes = PACKAGE_BYTES;
         while let Some(chunk) = self
             .ciphertext_chunks
             .front_mut()
@@ -201,7 +202,8 @@ mod tests {
         range: Range<usize>,
         (max_bytes, chunk_bytes, max_packages): (usize, usize, usize),
     ) -> Result<Vec<u8>, ReadError> {
-        let (mut output, mut fetched_bytes) = (Vec::new(), 0);
+        let mut output = Vec::new();
+        let mut fetched_bytes = 0;
         let buffer_pool = BufferPool::new(2 * PACKAGE_PLAINTEXT_BYTES);
         while output.len() < range.len() {
             let remaining_range = range.start + output.len()..range.end;

@@ -43,7 +43,8 @@ async fn pin_until_dropped(
     object_version: ObjectVersion,
     pin_sender: oneshot::Sender<MetadataPin>,
 ) {
-    let (lease, group_id) = (gateway.lease(), object_version.group_id);
+    let lease = gateway.lease();
+    let group_id = object_version.group_id;
     let Some(pin_command_id) =
         commit_with_retry(&gateway, &lease, group_id, object_version.pin_command()).await
     else {

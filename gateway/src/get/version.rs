@@ -41,7 +41,8 @@ impl ObjectVersion {
         feature_level: Level,
         range: Option<(u64, u64)>,
     ) -> IndexQuery {
-        let (bucket, key) = (self.bucket_id, self.key.clone());
+        let bucket = self.bucket_id;
+        let key = self.key.clone();
         if self.version_id.is_none() && feature_level < OBJECT_VERSIONING_LEVEL {
             return IndexQuery::Object { bucket, key, range };
         }
@@ -75,8 +76,9 @@ impl ObjectVersion {
 
     /// Builds a query for the segments that cover `range`.
     pub(super) fn segments_query(&self, range: (u64, u64)) -> IndexQuery {
-        let (bucket, key, creating_command_id) =
-            (self.bucket_id, self.key.clone(), self.creating_command_id);
+        let bucket = self.bucket_id;
+        let key = self.key.clone();
+        let creating_command_id = self.creating_command_id;
         match self.version_id {
             None => IndexQuery::Segments {
                 bucket,

@@ -33,7 +33,8 @@ impl Gateway {
         else {
             return Err(unexpected_response_error());
         };
-        let (live_leases, own_lease_id) = (live_gateway_leases(&status), self.lease().id());
+        let live_leases = live_gateway_leases(&status);
+        let own_lease_id = self.lease().id();
         let groups = metadata.index_groups().into_iter().enumerate();
         Ok(groups
             .filter(|(group_index, _)| {

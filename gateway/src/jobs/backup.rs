@@ -127,10 +127,8 @@ impl Gateway {
         let Some(exports) = self.metadata().export_since(&base_log_indexes).await? else {
             return Ok(None);
         };
-        let (series_id, retention) = (
-            series_status.backup_series.full_backups.series_id,
-            series_status.retention,
-        );
+        let series_id = series_status.backup_series.full_backups.series_id;
+        let retention = series_status.retention;
         let pending_backup = PendingBackup {
             backup_number,
             series_id,
@@ -154,10 +152,8 @@ impl Gateway {
         max_bytes_per_second: Option<u64>,
         backup_number_out: &AtomicU64,
     ) -> Result<BackupInfo, BackupError> {
-        let (last_started_number, retention) = (
-            series_status.backup_series.backups.last_started_number,
-            series_status.retention,
-        );
+        let last_started_number = series_status.backup_series.backups.last_started_number;
+        let retention = series_status.retention;
         if !series_status.supports_increments {
             let backup_number = self
                 .allocate_backup_number(ClusterCommand::StartBackup {
@@ -361,7 +357,8 @@ impl BackupWriter<'_> {
             chunk_count: 0,
             bytes: 0,
         };
-        let (mut buffer, max_chunk_bytes) = (Vec::new(), chunk_bytes_max(self.shape));
+        let mut buffer = Vec::new();
+        let max_chunk_bytes = chunk_bytes_max(self.shape);
         loop {
             let exported_data = export.next_chunk().await?;
             let is_end_of_snapshot = exported_data.is_none();

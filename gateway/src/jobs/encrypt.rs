@@ -76,7 +76,8 @@ impl Gateway {
             DefaultEncryptionRule::from_settings(&config.bucket_settings(bucket.id))
                 .unwrap_or_default()
                 .to_request();
-        let (started_at, mut progress) = (Instant::now(), EncryptionProgress::default());
+        let started_at = Instant::now();
+        let mut progress = EncryptionProgress::default();
         let page_request = PageRequest {
             prefix: scope.prefix.clone(),
             limit: LIST_KEYS_MAX as u32,
@@ -143,7 +144,8 @@ impl Gateway {
         if entry.attributes.encryption.is_some() {
             return Ok(false);
         }
-        let (mut attempt_number, mut backoff) = (1, FIRST_BACKOFF.scaled());
+        let mut attempt_number = 1;
+        let mut backoff = FIRST_BACKOFF.scaled();
         loop {
             match self
                 .encrypt_version(access_request, encryption_request, entry)
@@ -193,8 +195,8 @@ impl Gateway {
         // Size and checksums of each part. Each part is written separately, because the metadata
         // records the data's locations per part.
         let mut parts: Vec<(u64, Vec<Checksum>)> = Vec::new();
-        let (mut part_number_marker, mut has_more_parts) =
-            (0, object_metadata.part_count.is_some());
+        let mut part_number_marker = 0;
+        let mut has_more_parts = object_metadata.part_count.is_some();
         if !has_more_parts {
             parts.push((
                 object_metadata.manifest.size,
@@ -237,7 +239,8 @@ impl Gateway {
         let authorization = self.authorize(&authorizer).await.map_err(ReadError::from)?;
         let bucket = authorization.bucket.id;
         let group_id = self.metadata().group_of(bucket, &key);
-        let (mut written_data, mut offset) = (DurableData::default(), 0);
+        let mut written_data = DurableData::default();
+        let mut offset = 0;
         for (size, checksums) in parts.into_iter().filter(|(size, _)| *size > 0) {
             let range = ReadRange::From(offset, Some(offset + size));
             offset += size;

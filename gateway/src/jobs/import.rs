@@ -29,7 +29,8 @@ impl Gateway {
     pub fn start_imports(&self) -> ImportTask {
         let gateway = self.clone();
         ImportTask(tokio::spawn(async move {
-            let (mut tasks, mut buckets_with_tombstones) = (BTreeMap::new(), BTreeSet::new());
+            let mut tasks = BTreeMap::new();
+            let mut buckets_with_tombstones = BTreeSet::new();
             let mut config_changes = gateway.metadata().watch_config();
             loop {
                 gateway.update_import_tasks(&mut tasks);
@@ -55,7 +56,8 @@ impl Gateway {
             .keys()
             .filter_map(|bucket_id| self.import_for_bucket(*bucket_id))
         {
-            let (bucket_id, settings) = (import.bucket.id, import.settings.clone());
+            let bucket_id = import.bucket.id;
+            let settings = import.settings.clone();
             if tasks
                 .get(&bucket_id)
                 .is_none_or(|(old_settings, _)| *old_settings != settings)

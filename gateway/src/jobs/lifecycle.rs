@@ -87,7 +87,8 @@ struct LifecycleScanner {
 
 impl LifecycleScanner {
     async fn run(&self) {
-        let (mut started_group_ids, mut group_tasks) = (Vec::new(), FuturesUnordered::new());
+        let mut started_group_ids = Vec::new();
+        let mut group_tasks = FuturesUnordered::new();
         loop {
             for group_id in self.gateway.metadata().index_groups() {
                 if !started_group_ids.contains(&group_id) {
@@ -151,10 +152,8 @@ impl LifecycleScanner {
         if cluster_now_ms == 0 {
             return Ok(());
         }
-        let (saved_progress, midnight_ms) = (
-            self.read_progress(group_id).await?,
-            round_down_to_midnight(cluster_now_ms, self.day_length),
-        );
+        let saved_progress = self.read_progress(group_id).await?;
+        let midnight_ms = round_down_to_midnight(cluster_now_ms, self.day_length);
         if saved_progress.is_done && saved_progress.midnight_ms >= midnight_ms {
             return Ok(());
         }
@@ -271,11 +270,9 @@ mod tests {
 
     #[test]
     fn scan_without_progress_is_detected_as_stalled() {
-        let (mut stall_detector, timeout, start_time) = (
-            StallDetector::default(),
-            Duration::from_secs(900),
-            Instant::now(),
-        );
+        let mut stall_detector = StallDetector::default();
+        let timeout = Duration::from_secs(900);
+        let start_time = Instant::now();
         let initial_progress = LifecycleScanProgress {
             midnight_ms: 1,
             ..LifecycleScanProgress::default()

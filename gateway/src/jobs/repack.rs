@@ -97,7 +97,8 @@ impl Gateway {
     /// Starts daily repacking of the metadata groups assigned to this gateway. `backup_interval` is
     /// the interval of automatic metadata backups, or zero if they are disabled.
     pub fn start_repacking(&self, backup_interval: Duration) -> RepackTask {
-        let (gateway, day_length) = (self.clone(), self.state.lifecycle_day_length);
+        let gateway = self.clone();
+        let day_length = self.state.lifecycle_day_length;
         RepackTask(tokio::spawn(async move {
             let mut delay = day_length / START_DELAY_DAY_DIVISOR;
             loop {
@@ -156,7 +157,8 @@ impl Gateway {
     /// stripe stay in place. Returns the number of objects moved.
     pub async fn repack_group(&self, group_id: MetaGroupId) -> Result<usize, MetadataError> {
         let mut batches_by_size_class: BTreeMap<u32, Vec<RepackCandidate>> = BTreeMap::new();
-        let (mut page_cursor, mut moved_count) = (None, 0);
+        let mut page_cursor = None;
+        let mut moved_count = 0;
         loop {
             let started_at = Instant::now();
             if self.is_cluster_nearly_full(MIN_FREE_DIVISOR).await? {
@@ -423,7 +425,8 @@ mod tests {
 
     #[test]
     fn repacking_stops_when_at_most_a_sixteenth_is_free() {
-        let (node, disk_id) = (NodeId(1), DiskId(1));
+        let node = NodeId(1);
+        let disk_id = DiskId(1);
         let is_nearly_full_at = |used_bytes, healthy| {
             let mut map = ClusterMap::default();
             let state = NodeState::Up;
@@ -443,7 +446,8 @@ mod tests {
                     state: DiskState::Up,
                 },
             );
-            let (disk, capacity_bytes) = (disk_id, 1600);
+            let disk = disk_id;
+            let capacity_bytes = 1600;
             let disk_status = DiskStatus {
                 disk,
                 healthy,
@@ -452,7 +456,8 @@ mod tests {
                 capacity_bytes,
                 flushes: 0,
             };
-            let (map, disks) = (Arc::new(map), [(node, vec![disk_status])].into());
+            let map = Arc::new(map);
+            let disks = [(node, vec![disk_status])].into();
             is_nearly_full(
                 &ClusterStatus {
                     map,

@@ -259,8 +259,8 @@ impl Gateway {
         group_id: MetaGroupId,
     ) -> Result<ShapeCounts, MetadataError> {
         loop {
-            let (started_at, shape_counts) =
-                (Instant::now(), self.query_shape_counts(group_id).await?);
+            let started_at = Instant::now();
+            let shape_counts = self.query_shape_counts(group_id).await?;
             let envelope = Envelope {
                 id: CommandId {
                     lease: LeaseId(0),
@@ -286,12 +286,13 @@ impl Gateway {
         &self,
         group_id: MetaGroupId,
     ) -> Result<RestripePassResult, MetadataError> {
-        let (shape, mut pass_result) =
-            (self.metadata().map().shape(), RestripePassResult::default());
+        let shape = self.metadata().map().shape();
+        let mut pass_result = RestripePassResult::default();
         let config = self.metadata().refresh_config().await?;
         let bucket_ids: Vec<BucketId> = config.buckets.values().map(|bucket| bucket.id).collect();
         for bucket in bucket_ids {
-            let (mut list_marker, mut has_more) = (None, true);
+            let mut list_marker = None;
+            let mut has_more = true;
             while has_more {
                 if !self.may_restripe_to(shape).await? {
                     return Ok(pass_result);
@@ -385,14 +386,12 @@ impl Gateway {
     ) -> Result<VersionOutcome, OpError> {
         let key = ObjectKey::new(&entry.key)
             .map_err(|error| OpError::InvalidRequest(error.to_string()))?;
-        let (candidate, mut outcome) = (
-            CandidateVersion {
-                bucket_id: bucket,
-                key,
-                entry,
-            },
-            VersionOutcome::Unchanged,
-        );
+        let candidate = CandidateVersion {
+            bucket_id: bucket,
+            key,
+            entry,
+        };
+        let mut outcome = VersionOutcome::Unchanged;
         for unit in self.list_units(&candidate).await? {
             if !self.needs_restriping(&candidate, &unit, shape).await? {
                 continue;
@@ -463,14 +462,12 @@ impl Gateway {
         &self,
         candidate: &CandidateVersion<'_>,
     ) -> Result<Vec<RestripeUnit>, MetadataError> {
-        let (
-            CandidateVersion {
-                bucket_id,
-                key,
-                entry,
-            },
-            mut units,
-        ) = (candidate, Vec::<RestripeUnit>::new());
+        let CandidateVersion {
+            bucket_id,
+            key,
+            entry,
+        } = candidate;
+        let mut units = Vec::<RestripeUnit>::new();
         loop {
             let query = IndexQuery::ObjectParts {
                 bucket: *bucket_id,
@@ -512,14 +509,12 @@ impl Gateway {
         candidate: &CandidateVersion<'_>,
         unit: RestripeUnit,
     ) -> Result<(), OpError> {
-        let (
-            CandidateVersion {
-                bucket_id,
-                key,
-                entry,
-            },
-            version_ref,
-        ) = (candidate, candidate.version_ref());
+        let CandidateVersion {
+            bucket_id,
+            key,
+            entry,
+        } = candidate;
+        let version_ref = candidate.version_ref();
         let authorizer = BackgroundJobAuthorizer(*bucket_id);
         let range = ReadRange::From(unit.offset, Some(unit.offset + unit.size));
         let mut opened_object = self

@@ -58,7 +58,8 @@ mod tests {
 
     #[tokio::test]
     async fn backlog_of_one_user_delays_others_by_one_turn() {
-        let (fair_lock, service_order) = (FairLock::new(), parking_lot::Mutex::new(Vec::new()));
+        let fair_lock = FairLock::new();
+        let service_order = parking_lot::Mutex::new(Vec::new());
         let large_bytes = 10 << 20;
         let requests = [
             ("a1", "a", large_bytes),

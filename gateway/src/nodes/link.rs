@@ -295,7 +295,8 @@ impl Link {
         inbox: &Arc<Inbox<FetchResponse>>,
         tag: usize,
     ) -> Result<(), NodeError> {
-        let (offset, bytes) = (range.start as u32, range.len() as u32);
+        let offset = range.start as u32;
+        let bytes = range.len() as u32;
         let grant = self.grant_write(buffer, range.len())?;
         let destination = grant.remote();
         let recipient = ResponseRecipient::Fetch {
@@ -349,7 +350,8 @@ impl Link {
     ) -> Result<(), NodeError> {
         let bytes = buffer.len();
         let grant = self.grant_write(buffer, bytes)?;
-        let (destination, inbox) = (grant.remote(), inbox.clone());
+        let destination = grant.remote();
+        let inbox = inbox.clone();
         let recipient = ResponseRecipient::FetchMany { grant, inbox, tag };
         self.send_request(RequestKind::Node, recipient, |request_id| {
             ToNode::FetchMany {

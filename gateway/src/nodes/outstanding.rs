@@ -142,7 +142,8 @@ mod tests {
 
     #[test]
     fn silent_node_is_late() {
-        let (started_at, mut outstanding) = (Instant::now(), OutstandingRequests::new(16));
+        let started_at = Instant::now();
+        let mut outstanding = OutstandingRequests::new(16);
         outstanding.record_request(RequestKind::Store(HUNG_DISK), started_at);
         assert_eq!(
             outstanding.lateness(LATE_THRESHOLD, true, started_at + LATE_THRESHOLD / 2),
@@ -196,7 +197,8 @@ mod tests {
 
     #[test]
     fn slow_but_steady_node_is_not_late() {
-        let (started_at, mut outstanding) = (Instant::now(), OutstandingRequests::new(16));
+        let started_at = Instant::now();
+        let mut outstanding = OutstandingRequests::new(16);
         (0..3)
             .for_each(|_| outstanding.record_request(RequestKind::Store(HEALTHY_DISK), started_at));
         outstanding.record_response(
@@ -215,7 +217,8 @@ mod tests {
 
     #[test]
     fn node_is_late_when_hung_disk_holds_all_slots() {
-        let (started_at, mut outstanding) = (Instant::now(), OutstandingRequests::new(2));
+        let started_at = Instant::now();
+        let mut outstanding = OutstandingRequests::new(2);
         outstanding.record_request(RequestKind::Store(HUNG_DISK), started_at);
         outstanding.record_request(RequestKind::Store(HEALTHY_DISK), started_at);
         outstanding.record_response(

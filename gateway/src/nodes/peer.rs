@@ -245,11 +245,9 @@ async fn serve_connection(
     selector: &mut EndpointSelector,
     node_connection: NodeConnection,
 ) -> Option<NodeConnection> {
-    let (endpoint, connected_at, slot_count) = (
-        node_connection.endpoint().clone(),
-        node_connection.connected_at(),
-        node_connection.staging_slots.len(),
-    );
+    let endpoint = node_connection.endpoint().clone();
+    let connected_at = node_connection.connected_at();
+    let slot_count = node_connection.staging_slots.len();
     let link = Arc::new(Link::new(
         peer.node_id,
         node_connection.connection,
@@ -311,7 +309,8 @@ async fn wait_for_better_connection(
     link: &Link,
     (current_endpoint, slot_count): (&Endpoint, usize),
 ) -> NodeConnection {
-    let (mut poll_count, mut next_poll_at) = (0_u64, Instant::now() + context.upgrade_interval);
+    let mut poll_count = 0_u64;
+    let mut next_poll_at = Instant::now() + context.upgrade_interval;
     // Keep this future across iterations. It needs two consecutive checks to detect an unresponsive
     // node, so recreating it at every poll would lose its progress.
     let mut unresponsive_future =
@@ -557,7 +556,8 @@ mod tests {
             .unwrap();
         let endpoints = vec![listener.local_endpoint().to_string()];
         tokio::spawn(async move {
-            let (_domain, mut connections) = (domain, Vec::new());
+            let _domain = domain;
+            let mut connections = Vec::new();
             while let Ok(incoming) = listener.accept().await {
                 let hello = incoming.private_data().to_vec();
                 let connection = incoming.accept(hello).await.unwrap();

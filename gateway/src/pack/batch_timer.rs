@@ -102,7 +102,8 @@ mod tests {
 
     #[test]
     fn lone_object_never_waits() {
-        let (mut timer, mut now) = (BatchTimer::default(), Instant::now());
+        let mut timer = BatchTimer::default();
+        let mut now = Instant::now();
         for _ in 0..3 {
             assert_eq!(timer.batch_deadline(1, now), None);
             let batch_number = timer.start_batch(now);
@@ -113,7 +114,8 @@ mod tests {
 
     #[test]
     fn later_object_waits_for_running_batch_then_lingers() {
-        let (mut timer, started_at) = (BatchTimer::default(), Instant::now());
+        let mut timer = BatchTimer::default();
+        let started_at = Instant::now();
         let batch_number = timer.start_batch(started_at);
         assert!(timer.batch_deadline(3, started_at + MS).is_some());
         let finished_at = started_at + 4 * MS;
@@ -137,7 +139,8 @@ mod tests {
 
     #[test]
     fn late_batch_does_not_block_others() {
-        let (mut timer, started_at) = (BatchTimer::default(), Instant::now());
+        let mut timer = BatchTimer::default();
+        let started_at = Instant::now();
         let late_batch_number = timer.start_batch(started_at);
         let deadline = timer.batch_deadline(1, started_at + MS).unwrap();
         assert_eq!(deadline, started_at + LATE_FACTOR * INITIAL_LATENCY);

@@ -204,8 +204,8 @@ mod tests {
 
     #[test]
     fn larger_objects_are_aligned_only_with_little_padding() {
-        let (object_bytes, total_disk_bytes) =
-            (100 << 10, |layout: &PackLayout| disk_bytes(layout.geometry));
+        let object_bytes = 100 << 10;
+        let total_disk_bytes = |layout: &PackLayout| disk_bytes(layout.geometry);
         let ten_object_layout = plan_full_width_layout(&[object_bytes; 10]).unwrap();
         assert_eq!(shard_counts_per_object(&ten_object_layout), [1; 10]);
         for (object_count, max_shards_per_object) in [

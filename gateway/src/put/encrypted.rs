@@ -35,10 +35,12 @@ impl StripePlanner {
             .ok_or_else(|| log_internal_error(StripeError::BufferTooSmall))?;
         let planned_bytes = self.object_bytes_fitting_in(geometry.data_bytes);
         let mut ciphertext_scratch = Vec::new(); // For packages that span two shards.
-        let (started_at, mut filled_bytes, mut stripe_ends_early) = (Instant::now(), 0, false);
+        let started_at = Instant::now();
+        let mut filled_bytes = 0;
+        let mut stripe_ends_early = false;
         while filled_bytes < planned_bytes && !stripe_ends_early {
-            let (package_bytes, mut received_bytes) =
-                (PACKAGE_PLAINTEXT_BYTES.min(planned_bytes - filled_bytes), 0);
+            let package_bytes = PACKAGE_PLAINTEXT_BYTES.min(planned_bytes - filled_bytes);
+            let mut received_bytes = 0;
             let mut package = allocator.encrypt_buffers.take(package_bytes);
             while received_bytes < package_bytes && !stripe_ends_early {
                 let read_bytes = source
@@ -56,10 +58,8 @@ impl StripePlanner {
                             .await?);
             }
             filled_bytes += received_bytes;
-            let (is_last_package, ciphertext_bytes) = (
-                stripe_ends_early || filled_bytes == planned_bytes,
-                received_bytes + TRAILER_BYTES,
-            );
+            let is_last_package = stripe_ends_early || filled_bytes == planned_bytes;
+            let ciphertext_bytes = received_bytes + TRAILER_BYTES;
             if let Some(destination) = builder.unfilled_space().get_mut(..ciphertext_bytes) {
                 encryptor.encrypt_package_into(package.filled(), is_last_package, destination);
                 builder.mark_filled(ciphertext_bytes);

@@ -145,7 +145,8 @@ impl StripePlanner {
     ) -> Result<StripeBuilder, WriteError> {
         let mut builder = StripeBuilder::new(buffers, geometry)
             .ok_or_else(|| log_internal_error(StripeError::BufferTooSmall))?;
-        let (started_at, mut filled_bytes) = (Instant::now(), 0);
+        let started_at = Instant::now();
+        let mut filled_bytes = 0;
         while !builder.is_full() {
             let read_bytes = source.read(builder.unfilled_space()).await?;
             if read_bytes == 0 {

@@ -68,8 +68,9 @@ impl Gateway {
             transports,
             batch,
         } = packed_object;
-        let (stripe_tickets, stripe_rows, extents) =
-            (vec![stripe_ticket], vec![stripe_row], vec![extent]);
+        let stripe_tickets = vec![stripe_ticket];
+        let stripe_rows = vec![stripe_row];
+        let extents = vec![extent];
         Ok((
             body_summary,
             DurableData {

@@ -231,9 +231,11 @@ mod tests {
 
     #[tokio::test]
     async fn thousand_concurrent_callers_send_five_queries() {
-        let (coalescer, service) = (TestCoalescer::default(), MockService::with_closed_gate());
+        let coalescer = TestCoalescer::default();
+        let service = MockService::with_closed_gate();
         let caller_tasks = (0..1000).map(|_| {
-            let (coalescer, service) = (coalescer.clone(), service.clone());
+            let coalescer = coalescer.clone();
+            let service = service.clone();
             tokio::spawn(async move { coalescer.send_or_join("hot", || service.respond()).await })
         });
         let caller_tasks: Vec<_> = caller_tasks.collect();
@@ -257,9 +259,11 @@ mod tests {
 
     #[tokio::test]
     async fn different_keys_do_not_block_each_other() {
-        let (coalescer, service) = (TestCoalescer::default(), MockService::with_closed_gate());
+        let coalescer = TestCoalescer::default();
+        let service = MockService::with_closed_gate();
         let spawn_caller = |key| {
-            let (coalescer, service) = (coalescer.clone(), service.clone());
+            let coalescer = coalescer.clone();
+            let service = service.clone();
             tokio::spawn(async move { coalescer.send_or_join(key, || service.respond()).await })
         };
         let mut caller_tasks: Vec<_> = (0..20).map(|_| spawn_caller("hot")).collect();
@@ -280,7 +284,8 @@ mod tests {
     /// must always include that task's own increment.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn responses_are_never_stale() {
-        let (coalescer, counter) = (TestCoalescer::default(), Arc::<AtomicU64>::default());
+        let coalescer = TestCoalescer::default();
+        let counter = Arc::<AtomicU64>::default();
         let read_counter = |counter: Arc<AtomicU64>| async move {
             // Read before yielding, so that the response is as stale as linearizability allows.
             let value_read = counter.load(Ordering::SeqCst);
@@ -290,7 +295,8 @@ mod tests {
             Ok::<u64, ()>(value_read)
         };
         let reader_tasks = (0..64).map(|_| {
-            let (coalescer, counter) = (coalescer.clone(), counter.clone());
+            let coalescer = coalescer.clone();
+            let counter = counter.clone();
             tokio::spawn(async move {
                 let mut shared_count = 0;
                 for _ in 0..500 {
@@ -318,9 +324,11 @@ mod tests {
 
     #[tokio::test]
     async fn cancellation_or_failure_does_not_fail_other_callers() {
-        let (coalescer, service) = (TestCoalescer::default(), MockService::with_closed_gate());
+        let coalescer = TestCoalescer::default();
+        let service = MockService::with_closed_gate();
         let spawn_caller = || {
-            let (coalescer, service) = (coalescer.clone(), service.clone());
+            let coalescer = coalescer.clone();
+            let service = service.clone();
             tokio::spawn(async move { coalescer.send_or_join("hot", || service.respond()).await })
         };
         let initial_callers: Vec<_> = (0..QUERIES_IN_FLIGHT_MAX).map(|_| spawn_caller()).collect();
@@ -348,11 +356,13 @@ mod tests {
         let query_count = Arc::new(AtomicU64::new(0));
         let gate = Arc::new(Semaphore::new(0));
         let caller_tasks = (0..QUERIES_IN_FLIGHT_MAX + 5).map(|_| {
-            let (coalescer, query_count, gate) =
-                (coalescer.clone(), query_count.clone(), gate.clone());
+            let coalescer = coalescer.clone();
+            let query_count = query_count.clone();
+            let gate = gate.clone();
             tokio::spawn(async move {
                 let send_query = || {
-                    let (query_count, gate) = (query_count.clone(), gate.clone());
+                    let query_count = query_count.clone();
+                    let gate = gate.clone();
                     async move {
                         gate.acquire().await.unwrap().forget();
                         let sequence_number = query_count.fetch_add(1, Ordering::SeqCst);
@@ -380,9 +390,11 @@ mod tests {
 
     #[tokio::test]
     async fn abandoned_shared_query_does_not_block_others() {
-        let (coalescer, service) = (TestCoalescer::default(), MockService::with_closed_gate());
+        let coalescer = TestCoalescer::default();
+        let service = MockService::with_closed_gate();
         let spawn_caller = || {
-            let (coalescer, service) = (coalescer.clone(), service.clone());
+            let coalescer = coalescer.clone();
+            let service = service.clone();
             tokio::spawn(async move { coalescer.send_or_join("hot", || service.respond()).await })
         };
         let initial_callers: Vec<_> = (0..QUERIES_IN_FLIGHT_MAX).map(|_| spawn_caller()).collect();

@@ -92,7 +92,8 @@ impl SingleFlight {
             return lease.query(group, query).await;
         }
         let send_query = || {
-            let (lease, query) = (lease.clone(), query.clone());
+            let lease = lease.clone();
+            let query = query.clone();
             async move { lease.query(group, query).await }
         };
         let (response, is_shared) = self

@@ -146,7 +146,8 @@ impl SharedRead {
 
 impl ReadSpec {
     fn range_key(&self) -> StripeRange {
-        let (start, end) = (self.range.start as u32, self.range.end as u32);
+        let start = self.range.start as u32;
+        let end = self.range.end as u32;
         StripeRange {
             stripe_id: self.stripe_row.id,
             parity_digest: self.stripe_row.digests[TOTAL_SHARDS - 1],
@@ -167,14 +168,14 @@ impl ReadSpec {
     /// `started_gather` if it is set, and otherwise starts a new `Gather`.
     fn start_and_register(self, started_gather: Option<Gather>) -> SharedRead {
         let range_key: StripeRange = self.range_key();
-        let (gateway_state, registration) = (
-            self.gateway_state,
-            RegistrationGuard {
-                reads: self.in_flight_reads.clone(),
-                range_key,
-            },
-        );
-        let (user_flow, stripe_row, range) = (self.user_flow, self.stripe_row, self.range);
+        let gateway_state = self.gateway_state;
+        let registration = RegistrationGuard {
+            reads: self.in_flight_reads.clone(),
+            range_key,
+        };
+        let user_flow = self.user_flow;
+        let stripe_row = self.stripe_row;
+        let range = self.range;
         let read_future = async move {
             let _registration: RegistrationGuard = registration;
             let gather: Option<Gather> = match started_gather {

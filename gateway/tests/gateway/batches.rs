@@ -135,7 +135,8 @@ async fn get_items(
 ) -> (Vec<Result<Vec<u8>, String>>, u64) {
     let buffer = client.buffer(buffer_bytes).await.unwrap();
     let (buffer, result) = client.get_many("bucket", items, buffer).await;
-    let (buffer, batch) = (buffer.unwrap(), result.unwrap());
+    let buffer = buffer.unwrap();
+    let batch = result.unwrap();
     let results = batch.items.into_iter().map(|result| match result {
         Ok(item) => Ok(buffer[item.span()].to_vec()),
         Err(error) => Err(error
@@ -421,7 +422,8 @@ async fn item_that_fails_midway_takes_no_buffer_space() {
     let items = objects.each_ref().map(|(key, _)| GetItem::new(*key));
     let buffer = client.buffer(350_010).await.unwrap();
     let (buffer, result) = client.get_many("photos", &items, buffer).await;
-    let (buffer, batch) = (buffer.unwrap(), result.unwrap());
+    let buffer = buffer.unwrap();
+    let batch = result.unwrap();
     let error = batch.items[0].as_ref().unwrap_err();
     assert_eq!(error.code(), Some("ServiceUnavailable"));
     assert_eq!(batch.missing_bytes, 0);
@@ -522,7 +524,8 @@ mod verbs {
         let items = ["verbs/0", "missing", "verbs/3", "verbs/5"].map(GetItem::new);
         let buffer = client.adopt_bytes(vec![0; 10_000].into());
         let (buffer, result) = client.get_many("bucket", &items, buffer).await;
-        let (buffer, batch) = (buffer.unwrap(), result.unwrap());
+        let buffer = buffer.unwrap();
+        let batch = result.unwrap();
         let error_codes: Vec<_> = batch
             .items
             .iter()

@@ -85,12 +85,10 @@ impl EncryptionFixture {
     }
 
     async fn encrypt(&self, bucket_name: &str, scope: &EncryptionScope) -> EncryptionProgress {
-        let (access_request, on_progress) = (
-            root_access_request(bucket_name),
-            |_: &_, _: &_, error: Option<_>| {
-                assert!(error.is_none(), "{error:?}");
-            },
-        );
+        let access_request = root_access_request(bucket_name);
+        let on_progress = |_: &_, _: &_, error: Option<_>| {
+            assert!(error.is_none(), "{error:?}");
+        };
         self.gateway
             .encrypt_bucket(&access_request, scope, on_progress)
             .await
@@ -404,7 +402,8 @@ async fn tags_set_during_encryption_are_preserved() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reader_opened_before_encryption_still_sees_plaintext_segments() {
     let fixture = EncryptionFixture::start().await;
-    let (gateway, key) = (&fixture.gateway, ObjectKey::new("k").unwrap());
+    let gateway = &fixture.gateway;
+    let key = ObjectKey::new("k").unwrap();
     put(gateway, "k", pseudo_random_bytes(1, 300_000))
         .await
         .unwrap();
@@ -412,7 +411,8 @@ async fn reader_opened_before_encryption_still_sees_plaintext_segments() {
     // A segment says where in a stripe a range of the object's data is stored. An open reader
     // queries more segments as it advances, and when it resumes after a pause.
     let query_segments = async || {
-        let (version_command_id, range) = (opened_object.manifest.version, (0, u64::MAX));
+        let version_command_id = opened_object.manifest.version;
+        let range = (0, u64::MAX);
         let make_query = |bucket: &AuthorizedBucket| {
             let query = IndexQuery::Segments {
                 bucket: bucket.id,
@@ -441,10 +441,13 @@ async fn reader_opened_before_encryption_still_sees_plaintext_segments() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn encrypt_command_for_an_overwritten_version_is_rejected() {
     let fixture = EncryptionFixture::start().await;
-    let (gateway, key) = (&fixture.gateway, ObjectKey::new("k").unwrap());
+    let gateway = &fixture.gateway;
+    let key = ObjectKey::new("k").unwrap();
     let overwritten_command_id = put(gateway, "k", Vec::new()).await.unwrap().command_id;
     put(gateway, "k", b"newer".to_vec()).await.unwrap();
-    let (kind, data_key, key_id) = (EncryptionKind::S3, vec![1], "default".to_owned());
+    let kind = EncryptionKind::S3;
+    let data_key = vec![1];
+    let key_id = "default".to_owned();
     let encryption = Encryption {
         kind,
         data_key,
@@ -479,13 +482,11 @@ async fn resume_key_advances_only_after_all_versions_of_a_key_are_encrypted() {
     for key in ["a", "b", "b", "c"] {
         fixture.put(&format!("/bucket/{key}"), "hello").await;
     }
-    let (scope, mut resume_keys) = (
-        EncryptionScope {
-            start_after: Some("a".into()),
-            ..EncryptionScope::default()
-        },
-        Vec::new(),
-    );
+    let scope = EncryptionScope {
+        start_after: Some("a".into()),
+        ..EncryptionScope::default()
+    };
+    let mut resume_keys = Vec::new();
     let on_progress =
         |progress: &EncryptionProgress, _: &_, _| resume_keys.push(progress.resume_after.clone());
     fixture

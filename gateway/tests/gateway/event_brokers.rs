@@ -24,10 +24,8 @@ where
     T: Send + 'static,
     F: Future<Output = io::Result<()>> + Send + 'static,
 {
-    let (listener, state) = (
-        TcpListener::bind("127.0.0.1:0").await.unwrap(),
-        state.clone(),
-    );
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let state = state.clone();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
@@ -70,11 +68,12 @@ struct MockNats {
 }
 
 async fn serve_nats(stream: TcpStream, state: SharedMockState<MockNats>) -> io::Result<()> {
-    let (mut stream, generation_at_connect) =
-        (BufReader::new(stream), state.lock().connection_generation);
+    let mut stream = BufReader::new(stream);
+    let generation_at_connect = state.lock().connection_generation;
     stream.write_all(b"INFO {\"headers\":true}\r\n").await?;
     loop {
-        let (mut line, mut payload) = (String::new(), String::new());
+        let mut line = String::new();
+        let mut payload = String::new();
         if stream.read_line(&mut line).await? == 0 {
             return Ok(());
         }
@@ -249,7 +248,9 @@ impl MockKafka {
         assert_eq!(request.get_i16(), -1, "acks=all");
         request.advance(8);
         skip_kafka_string(&mut request);
-        let (_, partition, batch_len) = (request.get_i32(), request.get_i32(), request.get_i32());
+        let _ = request.get_i32();
+        let partition = request.get_i32();
+        let batch_len = request.get_i32();
         assert_eq!(request.len(), batch_len as usize);
         let is_leader = self.leader_ports[partition as usize] == broker_port;
         if is_leader {
@@ -274,7 +275,8 @@ async fn serve_kafka(mut stream: TcpStream, state: SharedMockState<MockKafka>) -
             std::future::pending::<()>().await;
         }
         let mut request = Bytes::from(request);
-        let (api_key, api_version) = (request.get_i16(), request.get_i16());
+        let api_key = request.get_i16();
+        let api_version = request.get_i16();
         let mut response_bytes = request.get_i32().to_be_bytes().to_vec();
         skip_kafka_string(&mut request);
         match (api_key, api_version) {

@@ -95,10 +95,8 @@ async fn viewing_cluster_and_draining_node_require_separate_permissions() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.start_gateway().await;
     let (address, server_task) = spawn_http_server(&gateway).await;
-    let (access_key, secret_key) = (
-        ALICE_CREDENTIALS.0.to_owned(),
-        ALICE_CREDENTIALS.1.to_owned(),
-    );
+    let access_key = ALICE_CREDENTIALS.0.to_owned();
+    let secret_key = ALICE_CREDENTIALS.1.to_owned();
     let user = User {
         access_key,
         secret_key,

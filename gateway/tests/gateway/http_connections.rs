@@ -84,7 +84,8 @@ async fn port_in_use_gives_clear_error() {
 async fn shutdown_drains_requests_before_closing_the_port() {
     let (server, mut upload_connection) =
         start_server_with_pending_upload(DEFAULT_MAX_CONNECTIONS, 0).await;
-    let (model, address) = (server.model.clone(), server.address);
+    let model = server.model.clone();
+    let address = server.address;
     let mut idle_connection = TcpStream::connect(address).await.unwrap();
     tokio::time::sleep(Duration::from_millis(100)).await;
     let stop_task = tokio::spawn(server.stop());

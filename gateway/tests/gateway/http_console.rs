@@ -375,10 +375,8 @@ async fn sign_in_works_with_identity_provider() {
         "/-/console/sign-in/done?code=c0de&state={}",
         authorization_params["state"]
     );
-    let (wrong_issuer_callback, cookie_header) = (
-        format!("{callback_path}&iss=https%3A%2F%2Fid.example"),
-        [("cookie", sign_in_cookie)],
-    );
+    let wrong_issuer_callback = format!("{callback_path}&iss=https%3A%2F%2Fid.example");
+    let cookie_header = [("cookie", sign_in_cookie)];
     for (path, headers) in [
         (callback_path.as_str(), &[][..]),
         (

@@ -41,11 +41,11 @@ impl MockWebhook {
         let is_unavailable_for_task = is_unavailable.clone();
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                let (event_sender, is_unavailable) =
-                    (event_sender.clone(), is_unavailable_for_task.clone());
+                let event_sender = event_sender.clone();
+                let is_unavailable = is_unavailable_for_task.clone();
                 let service = service_fn(move |request: Request<Incoming>| {
-                    let (event_sender, is_unavailable) =
-                        (event_sender.clone(), is_unavailable.clone());
+                    let event_sender = event_sender.clone();
+                    let is_unavailable = is_unavailable.clone();
                     async move {
                         let is_authorized =
                             request.headers()["authorization"] == "Bearer open sesame";
@@ -127,10 +127,8 @@ async fn send_ok(request: TestRequest, address: SocketAddr) -> TestResponse {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn events_reach_their_target_in_order_despite_outage() {
     let cluster = Cluster::start(14, 1).await;
-    let (mut first_webhook, mut second_webhook) = (
-        MockWebhook::start_listening().await,
-        MockWebhook::start_listening().await,
-    );
+    let mut first_webhook = MockWebhook::start_listening().await;
+    let mut second_webhook = MockWebhook::start_listening().await;
     let mut config = cluster.gateway_config();
     let event_targets = vec![
         ("one".to_owned(), first_webhook.to_event_target()),
@@ -393,10 +391,8 @@ async fn invalid_notification_configuration_is_rejected() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn prefix_filters_match_url_encoded_keys_and_events_include_x_amz_id_2() {
     let cluster = Cluster::start(14, 1).await;
-    let (mut first_webhook, mut second_webhook) = (
-        MockWebhook::start_listening().await,
-        MockWebhook::start_listening().await,
-    );
+    let mut first_webhook = MockWebhook::start_listening().await;
+    let mut second_webhook = MockWebhook::start_listening().await;
     let mut config = cluster.gateway_config();
     let event_targets = vec![
         ("one".to_owned(), first_webhook.to_event_target()),

@@ -196,7 +196,8 @@ async fn copy_with_normalized_date_header_respects_concurrency_limit() {
         TestRequest::new("PUT", "/photos/k", ALICE).body("hello"),
     )
     .await;
-    let (model, address) = (server.model.clone(), server.address);
+    let model = server.model.clone();
+    let address = server.address;
     let copy_request = |destination_path: &str| {
         TestRequest::new("PUT", destination_path, ALICE).header("x-amz-copy-source", "/photos/k")
     };

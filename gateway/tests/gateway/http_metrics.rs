@@ -162,10 +162,8 @@ async fn each_request_is_counted_once_by_operation_and_status() {
 /// of each HTTP request.
 async fn start_mock_collector() -> (String, mpsc::UnboundedReceiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (url, (export_sender, export_receiver)) = (
-        format!("http://{}", listener.local_addr().unwrap()),
-        mpsc::unbounded_channel(),
-    );
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    let (export_sender, export_receiver) = mpsc::unbounded_channel();
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
             let mut request_text = String::new();

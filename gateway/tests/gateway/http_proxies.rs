@@ -84,10 +84,8 @@ async fn send_gets_via_proxies(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn policies_and_audit_log_see_clients_behind_trusted_proxies() {
-    let (allowed_client_header, denied_client_header) = (
-        ("x-forwarded-for", "203.0.113.9"),
-        ("x-forwarded-for", "192.0.2.1"),
-    );
+    let allowed_client_header = ("x-forwarded-for", "203.0.113.9");
+    let denied_client_header = ("x-forwarded-for", "192.0.2.1");
     let forwarding_header_sets: [&[_]; 4] = [
         &[allowed_client_header],
         &[denied_client_header],

@@ -401,7 +401,8 @@ fn write_certificate(dir: &std::path::Path) -> TlsFiles {
 
 #[tokio::test]
 async fn benchmark_client_supports_tls() {
-    let (dir, other_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let other_dir = tempfile::tempdir().unwrap();
     let tls_files = write_certificate(dir.path());
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);

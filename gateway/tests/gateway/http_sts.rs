@@ -31,7 +31,8 @@ fn upsert_alice_command(is_enabled: bool) -> ClusterCommand {
 }
 
 fn upsert_alice_with_secret_command(secret_key: &str, is_enabled: bool) -> ClusterCommand {
-    let (access_key, secret_key) = (ALICE_CREDENTIALS.0.to_owned(), secret_key.to_owned());
+    let access_key = ALICE_CREDENTIALS.0.to_owned();
+    let secret_key = secret_key.to_owned();
     let user = User {
         access_key,
         secret_key,

@@ -112,10 +112,8 @@ async fn versioning_matches_s3_for_boto3() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn versioning_applies_despite_stale_bucket_settings_cache() {
     let cluster = Cluster::start(14, 1).await;
-    let (first_gateway, second_gateway) = (
-        HttpGateway::start_on_cluster(&cluster).await,
-        HttpGateway::start_on_cluster(&cluster).await,
-    );
+    let first_gateway = HttpGateway::start_on_cluster(&cluster).await;
+    let second_gateway = HttpGateway::start_on_cluster(&cluster).await;
     let versioning_xml =
         "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
     let mut bucket_number = 0;

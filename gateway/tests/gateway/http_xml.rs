@@ -59,7 +59,9 @@ fn parse_keys(xml: &str, allows_illegal_char_references: bool) -> Result<Vec<Str
         '\t' | '\n' | '\r' | ' '..='\u{fffd}' | '\u{10000}'.. => Ok(character),
         other => Err(format!("the character {other:?} is not allowed in XML 1.0")),
     };
-    let (mut keys, mut reader, mut text) = (Vec::new(), Reader::from_str(xml), String::new());
+    let mut keys = Vec::new();
+    let mut reader = Reader::from_str(xml);
+    let mut text = String::new();
     loop {
         match reader.read_event().map_err(|error| error.to_string())? {
             Event::Start(_) => text.clear(),

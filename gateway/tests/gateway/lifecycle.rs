@@ -54,7 +54,8 @@ async fn lifecycle_rules_expire_objects_for_boto3() {
         object_lock: Some(ObjectLock::default()),
         ..BucketSettings::default()
     };
-    let (bucket_name, owner_access_key) = (BucketName::new("locked").unwrap(), "root".to_owned());
+    let bucket_name = BucketName::new("locked").unwrap();
+    let owner_access_key = "root".to_owned();
     cluster
         .run_cluster_command(ClusterCommand::CreateBucketWithSettings {
             name: bucket_name,

@@ -128,10 +128,8 @@ async fn client_fails_over_from_stopping_gateway() {
         .push(second_gateway.endpoint(Provider::Tcp));
     config.retry.attempts_max = u32::MAX;
     let client = Client::connect(config).await.unwrap();
-    let (body, options) = (
-        client.buffer(100).await.unwrap().freeze(),
-        PutOptions::default(),
-    );
+    let body = client.buffer(100).await.unwrap().freeze();
+    let options = PutOptions::default();
     model.hang_next_write.store(true, Relaxed);
     let mut hanging_put = Box::pin(client.put_object("photos", "long", &body, &options));
     tokio::select! {

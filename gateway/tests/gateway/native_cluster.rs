@@ -267,7 +267,8 @@ async fn caller_provided_buffers_work_with_a_small_client_pool() {
                 let (destination_buffer, result) = client
                     .get_object("bucket", &key, destination_buffer, &GetOptions::default())
                     .await;
-                let (destination_buffer, result) = (destination_buffer.unwrap(), result.unwrap());
+                let destination_buffer = destination_buffer.unwrap();
+                let result = result.unwrap();
                 assert!(
                     result.bytes == size
                         && destination_buffer[..size] == bytes[..]
@@ -817,10 +818,8 @@ async fn calls_fall_back_to_http_without_rdma() {
         "%2e%2e/http",
         "a b+c?d#e&f=g",
     ] {
-        let (body, options) = (
-            buffer_from_bytes(&http_client, key.as_bytes()).await,
-            PutOptions::default(),
-        );
+        let body = buffer_from_bytes(&http_client, key.as_bytes()).await;
+        let options = PutOptions::default();
         http_client
             .put_object("bucket", key, &body, &options)
             .await

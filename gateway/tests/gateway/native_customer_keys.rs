@@ -56,13 +56,11 @@ async fn read_with_client(
     (bucket, object_key): (&str, &str),
     range: Range,
 ) -> Result<Vec<u8>, Error> {
-    let (destination_buffer, options) = (
-        client.buffer(6 << 20).await?,
-        GetOptions {
-            range,
-            ..GetOptions::default()
-        },
-    );
+    let destination_buffer = client.buffer(6 << 20).await?;
+    let options = GetOptions {
+        range,
+        ..GetOptions::default()
+    };
     let (buffer, result) = client
         .get_object(bucket, object_key, destination_buffer, &options)
         .await;
@@ -90,14 +88,10 @@ async fn objects_and_parts_need_their_customer_key_over_rdma_and_http() {
             ..cluster.gateway_config()
         })
         .await;
-    let ((http_address, http_server_task), rdma_server) = (
-        spawn_http_server(&gateway).await,
-        RdmaTestServer::start_with_gateway(gateway.clone()).await,
-    );
-    let (bytes, put_options) = (
-        pseudo_random_bytes(1, (5 << 20) + 70_000),
-        PutOptions::default(),
-    );
+    let (http_address, http_server_task) = spawn_http_server(&gateway).await;
+    let rdma_server = RdmaTestServer::start_with_gateway(gateway.clone()).await;
+    let bytes = pseudo_random_bytes(1, (5 << 20) + 70_000);
+    let put_options = PutOptions::default();
     let put_response = sse_c_http_request("PUT", "theirs")
         .body("hello")
         .send(http_address)
@@ -183,7 +177,8 @@ async fn objects_and_parts_need_their_customer_key_over_rdma_and_http() {
             .unwrap();
 
         for length in [0, 1000, 70_000, 1 << 20, bytes.len()] {
-            let (object_key, get_options) = (&*length.to_string(), GetOptions::default());
+            let object_key = &*length.to_string();
+            let get_options = GetOptions::default();
             assert!(
                 read_with_client(&client, ("bucket", object_key), Range::All)
                     .await
@@ -268,13 +263,11 @@ async fn objects_and_parts_need_their_customer_key_over_rdma_and_http() {
             (ALGORITHM_HEADER, "InvalidRequest"),
         ] {
             let headers = Headers(vec![(header_name.to_owned(), "AES256".to_owned())]);
-            let (body, options) = (
-                buffer_from_bytes(&client, b"x").await,
-                PutOptions {
-                    headers,
-                    ..PutOptions::default()
-                },
-            );
+            let body = buffer_from_bytes(&client, b"x").await;
+            let options = PutOptions {
+                headers,
+                ..PutOptions::default()
+            };
             assert_eq!(
                 error_code_or_message(client.put_object("bucket", "both", &body, &options).await),
                 expected_code

@@ -117,7 +117,8 @@ impl DirectReadFixture {
             ..GetOptions::default()
         };
         let (buffer, result) = client.get_object("bucket", key, buffer, &options).await;
-        let (buffer, get_output) = (buffer.unwrap(), result.unwrap());
+        let buffer = buffer.unwrap();
+        let get_output = result.unwrap();
         assert_eq!(get_output.bytes, end - start);
         assert!(
             buffer[..get_output.bytes] == self.object_data[start..end],
@@ -217,10 +218,8 @@ async fn assert_nodes_deliver_all_ranges(fixture: &DirectReadFixture, provider: 
 /// Asserts that a late node cannot write to the client's buffer after the GET has returned. The
 /// node is late because its disk read is delayed until after the gateway has given up on it.
 async fn assert_late_node_cannot_write(fixture: &DirectReadFixture, provider: Provider) {
-    let (client, late_node_id) = (
-        fixture.connect_client(provider).await,
-        fixture.node_with_first_shard().await,
-    );
+    let client = fixture.connect_client(provider).await;
+    let late_node_id = fixture.node_with_first_shard().await;
     let read_delay = scaled_for_vm(Duration::from_millis(1500));
     let failure_counter = &fixture.gateway.counters().direct_chunk_failures;
     retry_until("the gateway gives up on the late node", async || {
@@ -262,10 +261,8 @@ async fn direct_read_through_a_handle_returns_the_opened_version_after_an_overwr
     let fixture = DirectReadFixture::start(3, |_| {}).await;
     let mut clients_and_handles = Vec::new();
     for provider in [Provider::Shm, Provider::Tcp] {
-        let (client, options) = (
-            fixture.connect_client(provider).await,
-            OpenOptions::default(),
-        );
+        let client = fixture.connect_client(provider).await;
+        let options = OpenOptions::default();
         let handle = client.open("bucket", "object", &options).await.unwrap();
         clients_and_handles.push((client, handle));
     }
@@ -355,10 +352,8 @@ async fn encrypted_objects_pass_through_the_gateway() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gateway_sends_chunks_that_damaged_or_dead_nodes_cannot_deliver() {
     let mut fixture = DirectReadFixture::start(14, |_| {}).await;
-    let (client, node_id) = (
-        fixture.connect_client(Provider::Tcp).await,
-        fixture.node_with_first_shard().await,
-    );
+    let client = fixture.connect_client(Provider::Tcp).await;
+    let node_id = fixture.node_with_first_shard().await;
     fixture
         .read_until_fully_direct(&client, 0, OBJECT_BYTES)
         .await;
@@ -405,12 +400,11 @@ async fn late_node_cannot_write_after_the_call_was_cancelled() {
     let fixture = DirectReadFixture::start(3, use_short_hedge_delays).await;
     let client = fixture.connect_client(Provider::Shm).await;
     fixture.read_until_fully_direct(&client, 0, MIB).await;
-    let (pool_bytes, read_delay) = (client.free_bytes(), Duration::from_millis(1500));
+    let pool_bytes = client.free_bytes();
+    let read_delay = Duration::from_millis(1500);
     fixture.set_read_delay(fixture.node_with_first_shard().await, read_delay);
-    let (buffer, options) = (
-        client.buffer(pool_bytes).await.unwrap(),
-        GetOptions::default(),
-    );
+    let buffer = client.buffer(pool_bytes).await.unwrap();
+    let options = GetOptions::default();
     let get_future = client.get_object("bucket", "object", buffer, &options);
     assert!(
         timeout(Duration::from_millis(200), get_future)
@@ -494,10 +488,8 @@ mod verbs {
         let fixture = DirectReadFixture::start(3, |_| {}).await;
         assert_nodes_deliver_all_ranges(&fixture, Provider::Verbs).await;
 
-        let (client, options) = (
-            fixture.connect_client(Provider::Verbs).await,
-            GetOptions::default(),
-        );
+        let client = fixture.connect_client(Provider::Verbs).await;
+        let options = GetOptions::default();
         fixture
             .read_until_fully_direct(&client, 0, OBJECT_BYTES)
             .await;

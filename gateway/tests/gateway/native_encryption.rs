@@ -78,10 +78,8 @@ async fn customer_key_forces_encryption_on_loopback() {
     let Endpoint::Tcp(gateway_address) = rdma_server.endpoint(Provider::Tcp) else {
         panic!("expected a TCP endpoint")
     };
-    let (recording_proxy, customer_key_bytes) = (
-        RecordingProxy::start(gateway_address).await,
-        *blake3::hash(b"a key").as_bytes(),
-    );
+    let recording_proxy = RecordingProxy::start(gateway_address).await;
+    let customer_key_bytes = *blake3::hash(b"a key").as_bytes();
     let customer_key = Some(CustomerKey(customer_key_bytes));
     let client = Client::connect(ClientConfig {
         customer_key,

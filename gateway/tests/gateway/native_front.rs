@@ -393,10 +393,8 @@ async fn crc_digests_are_accepted_only_over_shm_or_a_trusted_network() {
                 }
                 let slot_contents =
                     build_slot_contents(&mut raw_client, 1, photos_request("key", operation), data);
-                let (slot, source_buffer) = (
-                    raw_client.welcome.slots[0],
-                    raw_client.copy_to_registered_buffer(&slot_contents).await,
-                );
+                let slot = raw_client.welcome.slots[0];
+                let source_buffer = raw_client.copy_to_registered_buffer(&slot_contents).await;
                 raw_client
                     .connection
                     .write(source_buffer, slot.remote, Some(slot.index.into()))

@@ -337,7 +337,8 @@ async fn handles_are_revoked_within_a_second_of_losing_permission() {
     let condition_json = r#","Condition":{"StringEquals":{"s3:ExistingObjectTag/shared":"yes"}}"#;
     fixture.allow_alice_to_read("*", condition_json).await;
     // Open so many handles that the gateway cannot recheck all their permissions within one second.
-    let (keys, options) = (vec!["revoked"; 4000], OpenOptions::default());
+    let keys = vec!["revoked"; 4000];
+    let options = OpenOptions::default();
     let open_results = client.open_many("bucket", &keys, &options).await;
     let mut handles: Vec<_> = open_results.into_iter().map(Result::unwrap).collect();
     handles.push(open_handle(&client, "revoked", true).await);
@@ -400,10 +401,8 @@ async fn handle_limits_are_per_user_and_disconnect_releases_handles() {
         .rdma_server
         .connect_client(Provider::Shm, ROOT_CREDENTIALS)
         .await;
-    let (large_handle, small_handle) = (
-        open_handle(&root_client, "large", true).await,
-        open_handle(&root_client, "small", true).await,
-    );
+    let large_handle = open_handle(&root_client, "large", true).await;
+    let small_handle = open_handle(&root_client, "small", true).await;
     assert_eq!(
         (large_handle.mode(), small_handle.mode()),
         (ReadMode::Mapped, ReadMode::Request)

@@ -52,11 +52,10 @@ async fn large_lifecycle_configs_do_not_block_policy_changes() {
     cluster
         .run_cluster_command(ClusterCommand::PutUser { user })
         .await;
-    let (gateway, other_gateway) = (cluster.start_gateway().await, cluster.start_gateway().await);
-    let ((address, server_task), (other_address, other_server_task)) = (
-        spawn_http_server(&gateway).await,
-        spawn_http_server(&other_gateway).await,
-    );
+    let gateway = cluster.start_gateway().await;
+    let other_gateway = cluster.start_gateway().await;
+    let (address, server_task) = spawn_http_server(&gateway).await;
+    let (other_address, other_server_task) = spawn_http_server(&other_gateway).await;
     let assert_success =
         |response: TestResponse| assert!(response.status.is_success(), "{}", response.text());
 

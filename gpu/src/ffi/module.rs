@@ -208,7 +208,8 @@ impl Stream {
         (grid_width, grid_height): (u32, u32),
         parameters: &mut [*mut c_void],
     ) -> Result<(), DeviceError> {
-        let (grid_dim, block_dim) = ((grid_width, grid_height, 1), (THREADS_PER_BLOCK, 1, 1));
+        let grid_dim = (grid_width, grid_height, 1);
+        let block_dim = (THREADS_PER_BLOCK, 1, 1);
         // SAFETY: guaranteed by the caller.
         unsafe {
             result::launch_kernel(

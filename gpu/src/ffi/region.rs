@@ -120,7 +120,8 @@ impl CudaDevices {
     /// Validates `memory` with the driver, and returns it as a region. If [`CudaMemory::filled_by`]
     /// returns a stream, also waits for the work that is pending on that stream.
     pub fn region(&self, memory: impl CudaMemory) -> Result<CudaRegion, PointerError> {
-        let (address, size_bytes) = (memory.address(), memory.bytes());
+        let address = memory.address();
+        let size_bytes = memory.bytes();
         let pointer_info = call_with_timeout(STARTUP_TIMEOUT.scaled(), move || {
             // Cache a successful check, because searching for the driver's library is slow.
             static DRIVER_LOADED: OnceLock<()> = OnceLock::new();
@@ -305,7 +306,8 @@ impl CudaRegion {
 
     /// Checks that `range` is within the region, and returns the device address of its first byte.
     fn checked_range_address(&self, range: Range<usize>) -> Result<u64, PointerError> {
-        let (address, region_bytes) = (self.address(), self.bytes() as u64);
+        let address = self.address();
+        let region_bytes = self.bytes() as u64;
         if range.start > range.end || range.end > self.bytes() {
             return Err(PointerError::TooLong {
                 address,
@@ -389,9 +391,12 @@ fn validate_device_range(address: u64, size_bytes: usize) -> Result<PointerInfo,
 }
 
 fn query_pointer(address: u64) -> Result<PointerInfo, PointerError> {
-    let (mut memory_type, mut is_managed, mut device_ordinal) = (0_u32, 0_u32, -1_i32);
-    let (mut context_handle, mut mapping_start_address, mut mapping_bytes) =
-        (ptr::null_mut::<u8>(), 0_u64, 0_usize);
+    let mut memory_type = 0_u32;
+    let mut is_managed = 0_u32;
+    let mut device_ordinal = -1_i32;
+    let mut context_handle = ptr::null_mut::<u8>();
+    let mut mapping_start_address = 0_u64;
+    let mut mapping_bytes = 0_usize;
     let attributes = [
         (
             PointerAttribute::CU_POINTER_ATTRIBUTE_MEMORY_TYPE,
@@ -418,10 +423,8 @@ fn query_pointer(address: u64) -> Result<PointerInfo, PointerError> {
             (&raw mut mapping_bytes).cast(),
         ),
     ];
-    let (mut attribute_names, mut value_pointers) = (
-        attributes.map(|(name, _)| name),
-        attributes.map(|(_, value_pointer)| value_pointer),
-    );
+    let mut attribute_names = attributes.map(|(name, _)| name);
+    let mut value_pointers = attributes.map(|(_, value_pointer)| value_pointer);
     // SAFETY: each entry of `value_pointers` points to a variable of its attribute's size. The
     // driver accepts any value for `address`.
     let status = unsafe {

@@ -266,10 +266,8 @@ impl DeviceWorker {
         let load_kernels = || {
             let _context_guard = self.context.enter_scoped()?;
             let module = LoadedModule::new(&self.context, &BLAKE3_KERNEL_SOURCE)?;
-            let (chunk_kernel, parent_kernel) = (
-                module.find_function("chunks")?,
-                module.find_function("parents")?,
-            );
+            let chunk_kernel = module.find_function("chunks")?;
+            let parent_kernel = module.find_function("parents")?;
             Ok(Blake3Kernels {
                 chunk_kernel,
                 parent_kernel,
@@ -327,10 +325,9 @@ unsafe fn launch_subtree_hashing(
     (first_subtree_index, subtree_count): (usize, usize),
 ) -> Result<u64, DeviceError> {
     let mut node_count = (subtree_count << SUBTREE_LEVELS) as u64;
-    let (mut current_level_address, mut next_level_address) = (
-        chaining_value_buffer_address,
-        chaining_value_buffer_address + (CHUNKS_PER_BATCH * CHAINING_VALUE_BYTES) as u64,
-    );
+    let mut current_level_address = chaining_value_buffer_address;
+    let mut next_level_address =
+        chaining_value_buffer_address + (CHUNKS_PER_BATCH * CHAINING_VALUE_BYTES) as u64;
     let chunk_level = TreeLevelParameters {
         input_address: input_address + (first_subtree_index * SUBTREE_BYTES) as u64,
         output_address: current_level_address,

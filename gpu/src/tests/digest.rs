@@ -31,18 +31,14 @@ fn run_tree_level(kernel: &ParsedKernel, parameter_fields: [u64; 4], memory: &mu
 
 #[test]
 fn ptx_chaining_values_match_blake3() {
-    let (chunk_kernel, parent_kernel) = (
-        ParsedKernel::parse(BLAKE3_PTX, "chunks"),
-        ParsedKernel::parse(BLAKE3_PTX, "parents"),
-    );
+    let chunk_kernel = ParsedKernel::parse(BLAKE3_PTX, "chunks");
+    let parent_kernel = ParsedKernel::parse(BLAKE3_PTX, "parents");
     let input: Vec<u8> = (0..3 * SUBTREE_BYTES)
         .map(|index| ((index * 31) >> 3) as u8)
         .collect();
     let mut memory = SimulatedMemory(input.clone());
-    let (first_scratch_address, second_scratch_address) = (
-        BASE_ADDRESS + input.len() as u64,
-        BASE_ADDRESS + input.len() as u64 + (SUBTREE_BYTES / 8) as u64,
-    );
+    let first_scratch_address = BASE_ADDRESS + input.len() as u64;
+    let second_scratch_address = BASE_ADDRESS + input.len() as u64 + (SUBTREE_BYTES / 8) as u64;
     memory.0.resize(input.len() + SUBTREE_BYTES / 4, 0);
     // Run the kernels on the second of three subtrees, so that BLAKE3's chunk counter does not
     // start at zero. The CPU hashes the other two.
@@ -62,8 +58,8 @@ fn ptx_chaining_values_match_blake3() {
         ],
         &mut memory,
     );
-    let (mut current_level_address, mut next_level_address) =
-        (first_scratch_address, second_scratch_address);
+    let mut current_level_address = first_scratch_address;
+    let mut next_level_address = second_scratch_address;
     for _ in 0..SUBTREE_LEVELS {
         node_count /= 2;
         run_tree_level(

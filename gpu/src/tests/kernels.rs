@@ -65,8 +65,10 @@ fn check_batch(
 /// Tests every set of up to four lost shards. For each set, rebuilds one of the lost shards, then
 /// two, and so on.
 fn check_all_loss_patterns(mut device: impl Device<Slot = HostSlot>, shard_bytes: usize) {
-    let (shards, mut free_slots) = (random_stripe(shard_bytes, 1), Vec::new());
-    let (mut pattern_count, mut rebuild_count) = (0, 0);
+    let shards = random_stripe(shard_bytes, 1);
+    let mut free_slots = Vec::new();
+    let mut pattern_count = 0;
+    let mut rebuild_count = 0;
     for lost_indices in loss_patterns() {
         pattern_count += 1;
         let is_present = std::array::from_fn(|shard_index| !lost_indices.contains(&shard_index));

@@ -334,10 +334,8 @@ fn permute_bytes(low_word: u32, high_word: u32, selector: u32) -> u32 {
 }
 
 fn read_parameter<const BYTES: usize>(parameters: &[&[u8]; 2], address: u64) -> [u8; BYTES] {
-    let (parameter_index, offset) = (
-        (address / SECOND_PARAMETER_ADDRESS) as usize,
-        (address % SECOND_PARAMETER_ADDRESS) as usize,
-    );
+    let parameter_index = (address / SECOND_PARAMETER_ADDRESS) as usize;
+    let offset = (address % SECOND_PARAMETER_ADDRESS) as usize;
     parameters[parameter_index][offset..offset + BYTES]
         .try_into()
         .unwrap()
@@ -345,10 +343,8 @@ fn read_parameter<const BYTES: usize>(parameters: &[&[u8]; 2], address: u64) -> 
 
 impl VectorMemory for [StripeJob<HostSlot>] {
     fn vector_at(&mut self, address: u64) -> &mut [u8; 16] {
-        let (job_index, offset) = (
-            address / SLOT_ADDRESS_STRIDE - 1,
-            (address % SLOT_ADDRESS_STRIDE) as usize,
-        );
+        let job_index = address / SLOT_ADDRESS_STRIDE - 1;
+        let offset = (address % SLOT_ADDRESS_STRIDE) as usize;
         assert!(offset.is_multiple_of(16), "unaligned vector at {offset}");
         (&mut self[job_index as usize].slot.memory[offset..offset + 16])
             .try_into()

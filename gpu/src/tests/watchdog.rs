@@ -332,7 +332,8 @@ fn stripes_are_batched_only_when_all_lanes_are_busy() {
         return;
     };
     let shards = random_stripe(4096, 9);
-    let (engine, lane_count) = (codec.engine(), crate::device::LANE_COUNT as u64);
+    let engine = codec.engine();
+    let lane_count = crate::device::LANE_COUNT as u64;
     thread::scope(|scope| {
         for batch_count in 1..=lane_count {
             scope.spawn(|| check_encode(&codec, &shards).unwrap());

@@ -72,7 +72,8 @@ pub fn encodes_many_lengths_from_many_threads() {
         .collect();
     std::thread::scope(|scope| {
         for thread_index in 0..4 {
-            let (gpu, shard_lengths) = (&gpu, &shard_lengths);
+            let gpu = &gpu;
+            let shard_lengths = &shard_lengths;
             scope.spawn(move || {
                 shard_lengths.iter().for_each(|shard_bytes| {
                     check_encode(gpu, &random_stripe(*shard_bytes, thread_index));

@@ -184,7 +184,8 @@ impl<'a> Credentials<'a> {
     /// or `default` if there are several. Lines before the first section header belong to
     /// `default`.
     fn parse(text: &'a str, profile: Option<&str>) -> Result<Self, IncompleteProfileError> {
-        let (mut profiles, mut current_profile) = (BTreeMap::<&str, Self>::new(), DEFAULT_PROFILE);
+        let mut profiles = BTreeMap::<&str, Self>::new();
+        let mut current_profile = DEFAULT_PROFILE;
         for line in text.lines().map(str::trim) {
             if let Some((name, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
                 current_profile = name.trim().strip_prefix("profile ").unwrap_or(name).trim();

@@ -119,7 +119,8 @@ impl KeyServiceClient {
         {
             return Err(KeyError::Unavailable(reason.clone()));
         }
-        let (mut backoff, mut failure_reason) = (FIRST_BACKOFF, String::new());
+        let mut backoff = FIRST_BACKOFF;
+        let mut failure_reason = String::new();
         for attempt_number in 1..=ATTEMPTS_MAX {
             let attempt_future = timeout(self.attempt_timeout.scaled(), async {
                 let _permit = self.request_permits.acquire().await?;

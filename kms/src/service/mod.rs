@@ -233,13 +233,11 @@ impl KeyServices {
                 .chain(&service.default_key);
             let key_ids: BTreeSet<&String> = key_ids.collect();
             for key_id in key_ids {
-                let (service_key, start_time) = (
-                    ServiceKey {
-                        id: key_id,
-                        service,
-                    },
-                    Instant::now(),
-                );
+                let service_key = ServiceKey {
+                    id: key_id,
+                    service,
+                };
+                let start_time = Instant::now();
                 let result = match service_key.request_generated_key(b"check", None).await {
                     Ok(generated_key) => service_key
                         .unwrap_generated_key(&generated_key.wrapped_key, b"check", None)

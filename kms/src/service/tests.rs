@@ -44,10 +44,8 @@ struct MockKeyService {
 
 impl MockKeyService {
     fn new(vault_token: &str) -> Arc<Self> {
-        let (wrapping_key, valid_vault_token) = (
-            WrappingKey::from_data_key(DataKey::random()),
-            Mutex::new(Some(vault_token.to_owned())),
-        );
+        let wrapping_key = WrappingKey::from_data_key(DataKey::random());
+        let valid_vault_token = Mutex::new(Some(vault_token.to_owned()));
         Arc::new(Self {
             wrapping_key,
             valid_vault_token,
@@ -275,7 +273,8 @@ fn write_secret_file(dir: &Path, text: &str) -> PathBuf {
 
 #[tokio::test]
 async fn vault_wraps_data_keys_and_gateway_caches_them() {
-    let (mock_service, dir) = (MockKeyService::new("t1"), tempfile::tempdir().unwrap());
+    let mock_service = MockKeyService::new("t1");
+    let dir = tempfile::tempdir().unwrap();
     let config = vault_config(
         &mock_service.start_server().await,
         &write_secret_file(dir.path(), "t1\n"),
@@ -339,20 +338,19 @@ async fn vault_wraps_data_keys_and_gateway_caches_them() {
 
 #[tokio::test]
 async fn bucket_key_needs_one_request_for_many_objects() {
-    let (mock_service, dir) = (MockKeyService::new("t"), tempfile::tempdir().unwrap());
+    let mock_service = MockKeyService::new("t");
+    let dir = tempfile::tempdir().unwrap();
     let key_manager = new_key_manager(&vault_config(
         &mock_service.start_server().await,
         &write_secret_file(dir.path(), "t"),
     ));
     let bucket_key_request = sse_kms_request("orders", None, true);
-    let (first_key_and_encryption, second_key_and_encryption) = (
-        generate_key(&key_manager, &bucket_key_request)
-            .await
-            .unwrap(),
-        generate_key(&key_manager, &bucket_key_request)
-            .await
-            .unwrap(),
-    );
+    let first_key_and_encryption = generate_key(&key_manager, &bucket_key_request)
+        .await
+        .unwrap();
+    let second_key_and_encryption = generate_key(&key_manager, &bucket_key_request)
+        .await
+        .unwrap();
     assert_ne!(
         first_key_and_encryption.0, second_key_and_encryption.0,
         "each object should have its own data key"
@@ -369,7 +367,8 @@ async fn bucket_key_needs_one_request_for_many_objects() {
 
 #[tokio::test]
 async fn renewed_token_is_reloaded_and_outage_fails_fast() {
-    let (mock_service, dir) = (MockKeyService::new("t1"), tempfile::tempdir().unwrap());
+    let mock_service = MockKeyService::new("t1");
+    let dir = tempfile::tempdir().unwrap();
     let token_file = write_secret_file(dir.path(), "t1");
     let key_manager = new_key_manager(&vault_config(
         &mock_service.start_server().await,
@@ -421,10 +420,8 @@ async fn renewed_token_is_reloaded_and_outage_fails_fast() {
 
 #[tokio::test]
 async fn unresponsive_service_times_out() {
-    let (unresponsive_listener, dir) = (
-        TcpListener::bind("127.0.0.1:0").await.unwrap(),
-        tempfile::tempdir().unwrap(),
-    );
+    let unresponsive_listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let url = format!("http://{}", unresponsive_listener.local_addr().unwrap());
     let config = ServiceConfig {
         attempt_timeout: Duration::from_millis(50),
@@ -441,7 +438,8 @@ async fn unresponsive_service_times_out() {
 
 #[tokio::test]
 async fn aws_kms_requests_are_signed_and_errors_classified() {
-    let (mock_service, dir) = (MockKeyService::new(""), tempfile::tempdir().unwrap());
+    let mock_service = MockKeyService::new("");
+    let dir = tempfile::tempdir().unwrap();
     let credentials_file =
         write_secret_file(dir.path(), "access_key = \"AK\"\nsecret_key = \"s\"\n");
     let config = ServiceConfig {
@@ -497,7 +495,8 @@ async fn aws_kms_requests_are_signed_and_errors_classified() {
 
 #[tokio::test]
 async fn default_key_is_used_when_none_is_named() {
-    let (mock_service, dir) = (MockKeyService::new("t"), tempfile::tempdir().unwrap());
+    let mock_service = MockKeyService::new("t");
+    let dir = tempfile::tempdir().unwrap();
     let config = ServiceConfig {
         default_key: Some("orders".into()),
         ..vault_config(
@@ -533,7 +532,8 @@ async fn default_key_is_used_when_none_is_named() {
 
 #[tokio::test]
 async fn service_certificate_is_verified() {
-    let (mock_service, dir) = (MockKeyService::new("t"), tempfile::tempdir().unwrap());
+    let mock_service = MockKeyService::new("t");
+    let dir = tempfile::tempdir().unwrap();
     let CertifiedKey { cert, signing_key } =
         generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     let private_key = PrivateKeyDer::try_from(signing_key.serialize_der()).unwrap();

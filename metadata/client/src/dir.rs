@@ -95,11 +95,9 @@ mod tests {
             return;
         }
         let parent_dir = tempfile::tempdir().unwrap();
-        let (own_dir, foreign_dir, symlink_path) = (
-            parent_dir.path().join("a"),
-            parent_dir.path().join("b"),
-            parent_dir.path().join("c"),
-        );
+        let own_dir = parent_dir.path().join("a");
+        let foreign_dir = parent_dir.path().join("b");
+        let symlink_path = parent_dir.path().join("c");
         create_private(&own_dir).unwrap();
         fs::create_dir(&foreign_dir).unwrap();
         symlink(&own_dir, &symlink_path).unwrap();

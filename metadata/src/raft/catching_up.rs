@@ -249,7 +249,8 @@ mod tests {
 
     #[test]
     fn log_is_retained_briefly_after_interrupted_snapshot() {
-        let (tracker, start) = (CatchUpTracker::default(), Instant::now());
+        let tracker = CatchUpTracker::default();
+        let start = Instant::now();
         let retention_index =
             |now| tracker.update_retention_index(&matched_log_ids(&[(3, 10)]), 90_000, 0, now);
         tracker.start_tracking(3, 5_000);

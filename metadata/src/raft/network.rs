@@ -95,11 +95,9 @@ impl PeerLinks {
         identity: LocalIdentity,
         configured_addresses: BTreeMap<u64, HostPort>,
     ) -> Self {
-        let (peers, transfers, liveness_registry) = (
-            Mutex::default(),
-            Arc::default(),
-            LivenessRegistry::default(),
-        );
+        let peers = Mutex::default();
+        let transfers = Arc::default();
+        let liveness_registry = LivenessRegistry::default();
         Self {
             identity,
             configured_addresses,
@@ -210,9 +208,11 @@ impl NetworkFactory {
         log: LogStore,
         archive: GroupArchive,
     ) -> Self {
-        let (election_blocked, catch_up_tracker, persisted_vote) =
-            (Arc::default(), CatchUpTracker::default(), log.shared_vote());
-        let (supervisor, vote_guard) = (Supervisor::default(), VoteGuard::default());
+        let election_blocked = Arc::default();
+        let catch_up_tracker = CatchUpTracker::default();
+        let persisted_vote = log.shared_vote();
+        let supervisor = Supervisor::default();
+        let vote_guard = VoteGuard::default();
         Self(Arc::new(GroupNetwork {
             group_id,
             links,
@@ -470,7 +470,8 @@ impl RaftNetwork<TypeConfig> for PeerClient {
         if self.network.is_yielding() {
             return Err(to_rpc_error(CallError::Yielding));
         }
-        let (prev_log_id, timeout) = (request.prev_log_id, option.hard_ttl());
+        let prev_log_id = request.prev_log_id;
+        let timeout = option.hard_ttl();
         let last_log_id = request
             .entries
             .last()
@@ -641,7 +642,8 @@ mod tests {
     /// third chunk, it discards the chunk and drops the connection.
     async fn mock_snapshot_receiver(listener: TcpListener, received: Arc<Mutex<ReceivedSnapshot>>) {
         while let Ok((mut stream, _)) = listener.accept().await {
-            let (identity, received) = (test_identity(), Arc::clone(&received));
+            let identity = test_identity();
+            let received = Arc::clone(&received);
             tokio::spawn(async move {
                 handshake::accept(
                     &mut stream,
@@ -659,7 +661,8 @@ mod tests {
                     body,
                 })) = frame_reader.next().await
                 {
-                    let (mut out, response_kind) = (Vec::new(), FrameKind::Success);
+                    let mut out = Vec::new();
+                    let response_kind = FrameKind::Success;
                     {
                         let mut received = received.lock();
                         match kind {
@@ -783,7 +786,8 @@ mod tests {
         let connection_count = Arc::new(watch::Sender::new(0));
         loop {
             let (mut stream, _) = listener.accept().await.unwrap();
-            let (identity, connection_count) = (identity.clone(), Arc::clone(&connection_count));
+            let identity = identity.clone();
+            let connection_count = Arc::clone(&connection_count);
             tokio::spawn(async move {
                 let hello = identity.hello.to_bytes();
                 handshake::accept(&mut stream, &identity.cluster_key, &hello)
@@ -850,7 +854,8 @@ mod tests {
         peer.control_link.get_or_connect().await.unwrap();
         let heartbeat_loop = async {
             loop {
-                let (vote, entries) = (Vote::new(1, 1), Vec::new());
+                let vote = Vote::new(1, 1);
+                let entries = Vec::new();
                 let heartbeat = AppendEntriesRequest {
                     vote,
                     prev_log_id: None,
@@ -869,7 +874,8 @@ mod tests {
             meta: SnapshotMeta::default(),
             snapshot: Box::new(stream),
         };
-        let (sending_client, mut unfinished_copy) = (new_client(), None);
+        let sending_client = new_client();
+        let mut unfinished_copy = None;
         let transfer_future =
             sending_client.catch_up_peer(Vote::new(1, 1), snapshot, &mut unfinished_copy);
         tokio::select! {
@@ -889,7 +895,8 @@ mod tests {
             };
             links.control_link(3, &replica).unwrap()
         };
-        let (first_link, second_link) = (link_to_port(1), link_to_port(2));
+        let first_link = link_to_port(1);
+        let second_link = link_to_port(2);
         assert!(!Arc::ptr_eq(&first_link, &second_link));
         assert!(
             Arc::ptr_eq(&first_link, &link_to_port(1))

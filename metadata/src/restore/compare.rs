@@ -172,7 +172,8 @@ fn compute_corrected_overrides(
     shards: &[StoredShard],
     totals: &mut ComparisonTotals,
 ) -> (Vec<PlacementOverride>, usize) {
-    let (mut overrides, mut readable_shard_count) = (Vec::new(), 0);
+    let mut overrides = Vec::new();
+    let mut readable_shard_count = 0;
     for shard_index in row.shards() {
         let holds_shard = |disk: DiskId| {
             let digest = row.digests.get(shard_index.get());

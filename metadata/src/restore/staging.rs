@@ -60,8 +60,9 @@ impl StagedReplica {
             object_group_count: source.object_metadata_group_count(),
         };
         identity.create(dir, &database)?;
-        let (dir, tables_by_group_id, unstarted_child_groups) =
-            (dir.to_owned(), Vec::new(), BTreeMap::new());
+        let dir = dir.to_owned();
+        let tables_by_group_id = Vec::new();
+        let unstarted_child_groups = BTreeMap::new();
         let mut staged_replica = Self {
             dir,
             database,

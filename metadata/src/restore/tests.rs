@@ -77,7 +77,8 @@ async fn write_objects(metadata: &Metadata, bucket: &Bucket) {
             headers: Headers::default(),
             body: Body::Extents(Vec::new()),
         };
-        let (key, precondition) = (numbered_key(key_number), Precondition::None);
+        let key = numbered_key(key_number);
+        let precondition = Precondition::None;
         let group = metadata.group_of(bucket.id, &key);
         let stripes = Vec::new();
         let command = IndexCommand::PutObject {
@@ -100,7 +101,8 @@ async fn write_objects(metadata: &Metadata, bucket: &Bucket) {
 async fn verify_objects(metadata: &Metadata, bucket: &Bucket) {
     for key_number in 0..KEY_COUNT {
         let key = numbered_key(key_number);
-        let (group, bucket) = (metadata.group_of(bucket.id, &key), bucket.id);
+        let group = metadata.group_of(bucket.id, &key);
+        let bucket = bucket.id;
         let response = metadata
             .query(
                 group,
@@ -202,10 +204,8 @@ impl StoppedReplica {
         if progress == SplitProgress::NotReceived {
             return self.database.flush_and_sync().unwrap();
         }
-        let (parent_tables, entries) = (
-            self.open_tables(PARENT_GROUP),
-            self.append_to_log(PARENT_GROUP, &fence_envelopes),
-        );
+        let parent_tables = self.open_tables(PARENT_GROUP);
+        let entries = self.append_to_log(PARENT_GROUP, &fence_envelopes);
         if progress == SplitProgress::AppliedWithCopy {
             let child_tables = self.open_tables(CHILD_GROUP);
             copy_tables(&parent_tables, &child_tables).unwrap();
@@ -254,7 +254,8 @@ async fn unstarted_split_group_is_restored_from_survivor() {
         SplitProgress::AppliedWithoutCopy,
     ] {
         let dir = tempfile::tempdir().unwrap();
-        let (old_dir, new_dir) = (dir.path().join("old"), dir.path().join("new"));
+        let old_dir = dir.path().join("old");
+        let new_dir = dir.path().join("new");
         let replica_addresses = BTreeMap::from([(1, free_address())]);
         let server = start_test_replica(1, &replica_addresses, &old_dir).await;
         let metadata = connect(replica_addresses[&1]).await;
@@ -275,7 +276,8 @@ async fn unstarted_split_group_is_restored_from_survivor() {
         server.shutdown().await;
 
         let address = replica_addresses[&1];
-        let (survivor_dir, destination_dir) = (old_dir.join("1"), new_dir.join("1"));
+        let survivor_dir = old_dir.join("1");
+        let destination_dir = new_dir.join("1");
         let restore_task = tokio::task::spawn_blocking(move || {
             let database = Arc::new(LogDatabase::open(&survivor_dir.join("log")).unwrap());
             StoppedReplica {
@@ -359,10 +361,8 @@ async fn survivor_reports_backups_recorded_only_in_its_log() {
 #[test]
 fn install_fails_if_staging_directory_is_missing() {
     let parent_dir = tempfile::tempdir().unwrap();
-    let (dir, hidden_dir) = (
-        parent_dir.path().join("meta"),
-        parent_dir.path().join("hidden"),
-    );
+    let dir = parent_dir.path().join("meta");
+    let hidden_dir = parent_dir.path().join("hidden");
     let location = ReplicaLocation {
         address: free_address().into(),
         dir: dir.clone(),

@@ -51,13 +51,11 @@ impl<A: Serialize> MeasuredResponse<A> {
         table: &dyn Table,
         run_query: impl FnOnce(&dyn Table) -> Result<A, TableError>,
     ) -> Result<Self, TableError> {
-        let (started_at, counting_table) = (
-            Instant::now(),
-            CountingTable {
-                table,
-                accessed_row_count: Cell::new(0),
-            },
-        );
+        let started_at = Instant::now();
+        let counting_table = CountingTable {
+            table,
+            accessed_row_count: Cell::new(0),
+        };
         let response = run_query(&counting_table)?;
         let response_bytes = encode(&response)?.len() as u64;
         Ok(Self {
@@ -303,7 +301,8 @@ impl ClusterGroup {
             lease_timeout: None,
         };
         let view = self.leader_state.local_view().map_err(io::Error::other)?;
-        let (started_at, heartbeats) = (Instant::now(), self.leader_state.node_heartbeats.lock());
+        let started_at = Instant::now();
+        let heartbeats = self.leader_state.node_heartbeats.lock();
         let commands = detect(
             &view.map,
             &heartbeats,

@@ -40,10 +40,8 @@ impl ChangedParts {
         current_overview: &ClusterOverview,
         table: &dyn Table,
     ) -> Result<Self, TableError> {
-        let (previous_fence_number, current_fence_number) = (
-            previous_overview.last_fence_number,
-            current_overview.last_fence_number,
-        );
+        let previous_fence_number = previous_overview.last_fence_number;
+        let current_fence_number = current_overview.last_fence_number;
         // `state_mark` changes when the state is bootstrapped or restored, and a restore can also
         // lower the fence number. The fences do not show what changed in those cases.
         if previous_overview.state_mark != current_overview.state_mark
@@ -127,17 +125,16 @@ mod tests {
             metadata_group_count: 1,
             root_user,
         };
-        let (nothing_changed, all_changed) = (ChangedParts::NOTHING, ChangedParts::ALL);
-        let (only_map_changed, only_config_changed) = (
-            ChangedParts {
-                is_map_changed: true,
-                ..nothing_changed
-            },
-            ChangedParts {
-                is_config_changed: true,
-                ..nothing_changed
-            },
-        );
+        let nothing_changed = ChangedParts::NOTHING;
+        let all_changed = ChangedParts::ALL;
+        let only_map_changed = ChangedParts {
+            is_map_changed: true,
+            ..nothing_changed
+        };
+        let only_config_changed = ChangedParts {
+            is_config_changed: true,
+            ..nothing_changed
+        };
         let commands_and_expected_changes = [
             (
                 ClusterCommand::RaiseLevel {

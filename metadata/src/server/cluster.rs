@@ -143,10 +143,13 @@ impl ClusterGroupState {
         suspect_after: Duration,
         out_after: Option<Duration>,
     ) -> Self {
-        let (versions_tx, node_heartbeats) = (watch::Sender::default(), Mutex::default());
-        let (lease_heartbeats, repair_rate, feature_levels) =
-            (Mutex::default(), Mutex::default(), FeatureLevels::default());
-        let (newest_view, delta_history) = (Mutex::new(None), Mutex::default());
+        let versions_tx = watch::Sender::default();
+        let node_heartbeats = Mutex::default();
+        let lease_heartbeats = Mutex::default();
+        let repair_rate = Mutex::default();
+        let feature_levels = FeatureLevels::default();
+        let newest_view = Mutex::new(None);
+        let delta_history = Mutex::default();
         Self {
             state_machine,
             newest_view,
@@ -407,11 +410,9 @@ impl ClusterGroupState {
             Some(previous_view) => cluster_config_from_base(table, &previous_view.config)?,
             None => cluster_config(table)?,
         };
-        let (rebalance_limits, splits, group_locations) = (
-            load_rebalance_rate(table)?,
-            load_split_status(table)?,
-            load_locations(table)?,
-        );
+        let rebalance_limits = load_rebalance_rate(table)?;
+        let splits = load_split_status(table)?;
+        let group_locations = load_locations(table)?;
         let view = Arc::new(ClusterView {
             applied_index,
             map,

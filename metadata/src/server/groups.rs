@@ -86,7 +86,8 @@ impl HostedGroups {
 
     /// Registers a started group.
     pub(super) fn register(&self, group: RaftGroup) {
-        let (group_id, mut absent_groups) = (group.id.0, self.absent_groups.lock());
+        let group_id = group.id.0;
+        let mut absent_groups = self.absent_groups.lock();
         absent_groups.departed_groups.remove(&group_id);
         absent_groups.cleaned_up_groups.remove(&group_id);
         absent_groups.groups_to_start.remove(&group_id);

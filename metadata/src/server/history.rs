@@ -205,7 +205,8 @@ mod tests {
         let config_with_buckets = |bucket_count: u64| {
             let make_bucket = |bucket_number: u64| {
                 let name = BucketName::new(&format!("bucket-{bucket_number:04}")).unwrap();
-                let (owner, state) = ("alice".to_owned(), BucketState::Open);
+                let owner = "alice".to_owned();
+                let state = BucketState::Open;
                 let id = BucketId(bucket_number);
                 (
                     name.clone(),

@@ -281,7 +281,8 @@ mod tests {
             nodes,
             ..ClusterMap::default()
         };
-        let (old_level, new_level) = (Level::FIRST, Level::NEWEST);
+        let old_level = Level::FIRST;
+        let new_level = Level::NEWEST;
         let levels_by_replica =
             BTreeMap::from([(1, Some(new_level)), (2, Some(old_level)), (4, None)]);
         let node_levels = BTreeMap::from([(NodeId(1), old_level)]);

@@ -62,10 +62,8 @@ impl RepairRate {
     pub(super) fn bytes_per_second(&self) -> Option<u64> {
         // Exclude the idle time before repair started. The total stays constant while repair is
         // idle, so start at the last sample that still has the window's initial total.
-        let (last_sample, total_at_window_start) = (
-            self.total_bytes_samples.back()?,
-            self.total_bytes_samples.front()?.1,
-        );
+        let last_sample = self.total_bytes_samples.back()?;
+        let total_at_window_start = self.total_bytes_samples.front()?.1;
         let start_sample = self
             .total_bytes_samples
             .iter()
@@ -88,7 +86,8 @@ mod tests {
 
     #[test]
     fn rate_needs_minimum_window_and_counts_only_observed_bytes() {
-        let (mut repair_rate, started_at) = (RepairRate::default(), Instant::now());
+        let mut repair_rate = RepairRate::default();
+        let started_at = Instant::now();
         let instant_at = |seconds| started_at + Duration::from_secs(seconds);
         repair_rate.record_sample(instant_at(0), bytes_by_node(&[5_000_000]));
         repair_rate.record_sample(instant_at(10), bytes_by_node(&[5_000_000, 7_000_000]));

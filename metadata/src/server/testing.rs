@@ -43,7 +43,8 @@ pub(crate) async fn start_test_replica(
     replica_addresses: &BTreeMap<u64, SocketAddr>,
     dir: &Path,
 ) -> MetadataServer {
-    let (cluster_id, cluster_key) = (ClusterId([1; 16]), ClusterKey::from_bytes([7; 32]));
+    let cluster_id = ClusterId([1; 16]);
+    let cluster_key = ClusterKey::from_bytes([7; 32]);
     let replica_dir = dir.join(format!("{replica_id}"));
     let config = MetadataServerConfig::new(
         replica_id,

@@ -81,8 +81,8 @@ pub fn index_commands(mut bytes: &[u8]) -> bool {
 /// create fences, which are numbered changes that group 0 forwards to the other groups. The fences
 /// are applied to group 1.
 pub fn cluster_commands(mut bytes: &[u8]) -> bool {
-    let (mut cluster_table, mut object_group) =
-        (MemoryTable::default(), InMemoryObjectGroup::new());
+    let mut cluster_table = MemoryTable::default();
+    let mut object_group = InMemoryObjectGroup::new();
     let mut decoded_step_count = 0;
     while let Some((ClusterEnvelope { id, command }, rest)) =
         decode_next(bytes).filter(|_| decoded_step_count < STEPS_MAX)
@@ -449,7 +449,9 @@ mod tests {
                 size: version.map(|_| 5),
                 ..DeleteConditions::default()
             };
-            let (bucket, key, deleted_ms) = (BUCKET, key("k"), 7);
+            let bucket = BUCKET;
+            let key = key("k");
+            let deleted_ms = 7;
             let delete_version = IndexCommand::DeleteVersion {
                 bucket,
                 key,
@@ -462,8 +464,10 @@ mod tests {
             command_step(sequence, delete_version)
         };
         let change_attributes_step = |sequence, change| {
-            let (bucket, key, version, notification) =
-                (BUCKET, key("k"), Some(VersionRef::Null), None);
+            let bucket = BUCKET;
+            let key = key("k");
+            let version = Some(VersionRef::Null);
+            let notification = None;
             command_step(
                 sequence,
                 IndexCommand::ChangeAttributes {
@@ -477,7 +481,8 @@ mod tests {
         };
         // `first_version_id` is the version that the first `PutVersion` creates, at log index 5.
         // Entries 1 and 2 grant the leases. Entries 3 and 4 are the `PutObject` and its retry.
-        let (first_version_id, bucket) = (VersionId::new(5, 1 << 40), BUCKET);
+        let first_version_id = VersionId::new(5, 1 << 40);
+        let bucket = BUCKET;
         let versions_request = |bucket, delimiter: Option<&str>, start_after| {
             let delimiter = delimiter.map(str::to_owned);
             ListVersionsRequest {
@@ -645,7 +650,8 @@ mod tests {
             key: key("a/b"),
             range: Some((3, u64::MAX)),
         };
-        let (version_command_id, range) = (id(1, 1), (0, 1));
+        let version_command_id = id(1, 1);
+        let range = (0, 1);
         let segments_query = IndexQuery::Segments {
             bucket: BUCKET,
             key: key("a/b"),
@@ -1115,7 +1121,8 @@ mod tests {
             bucket: BucketId(1),
             change,
         };
-        let (document_name, text) = ("lifecycle".to_owned(), Some("<rules/>".to_owned()));
+        let document_name = "lifecycle".to_owned();
+        let text = Some("<rules/>".to_owned());
         let settings_seed = concat_steps(&[
             encode_with_next_id(bootstrap_for_settings),
             encode_with_next_id(ClusterCommand::CreateBucketWithSettings {
@@ -1167,7 +1174,8 @@ mod tests {
                 max_objects: None,
                 max_bytes: Some(7),
             };
-            let (bucket, expected_quota) = (BucketId(1), Quota::default());
+            let bucket = BucketId(1);
+            let expected_quota = Quota::default();
             ClusterCommand::DistributeQuota {
                 bucket,
                 expected_quota,

@@ -455,8 +455,8 @@ pub(super) fn bucket_of_version(row_key: &[u8]) -> Option<BucketId> {
 
 /// Returns the bucket and object key of a version row, or `None` for a pointer or tombstone.
 pub(super) fn parse_version(row_key: &[u8]) -> Option<(BucketId, String)> {
-    let (bucket, (bucket_bytes, key_bytes)) =
-        (bucket_of_version(row_key)?, row_key.split_first_chunk()?);
+    let bucket = bucket_of_version(row_key)?;
+    let (bucket_bytes, key_bytes) = row_key.split_first_chunk()?;
     let is_noncurrent = u64::from_be_bytes(*bucket_bytes) & NONCURRENT_BIT != 0;
     let key = if is_noncurrent {
         parse_noncurrent(row_key)?

@@ -384,7 +384,8 @@ impl LogDatabase {
         for (&group_id, log) in &mut logs_by_group {
             let first_unpurged_index = log.last_purged.map_or(0, |purged_id| purged_id.index + 1);
             self.remove_entries(group_id, 0, first_unpurged_index)?;
-            let (mut first_index, mut last_log_id) = (None, None);
+            let mut first_index = None;
+            let mut last_log_id = None;
             self.for_each_entry(
                 group_id,
                 first_unpurged_index,
@@ -457,10 +458,8 @@ impl LogDatabase {
     /// Loads the vote and the departure record of a group that this replica has left. Nothing else
     /// remains of such a group.
     pub(crate) fn load_departed_group(&self, group_id: u16) -> Result<LoadedLog, StoreError> {
-        let (vote, departure) = (
-            self.get_record(group_id, VOTE_RECORD)?,
-            self.get_record(group_id, DEPARTURE_RECORD)?,
-        );
+        let vote = self.get_record(group_id, VOTE_RECORD)?;
+        let departure = self.get_record(group_id, DEPARTURE_RECORD)?;
         Ok(LoadedLog {
             vote,
             departure,

@@ -239,13 +239,12 @@ impl LogStore {
         let mut collector = EntryCollector::new(start_index, end_index, bytes_max);
         while let Some(uncached_range) = self.extend_from_cache(&mut collector) {
             // Read in batches, so that a long log need not fit in memory.
-            let (batch_start_index, batch_end_index) = (
-                uncached_range.start,
-                uncached_range
-                    .end
-                    .min(uncached_range.start + READ_BATCH_ENTRIES),
-            );
-            let (database, group_id) = (Arc::clone(&self.database), self.group_id);
+            let batch_start_index = uncached_range.start;
+            let batch_end_index = uncached_range
+                .end
+                .min(uncached_range.start + READ_BATCH_ENTRIES);
+            let database = Arc::clone(&self.database);
+            let group_id = self.group_id;
             let join_result = tokio::task::spawn_blocking(move || {
                 database.read_entries(group_id, batch_start_index, batch_end_index)
             })
@@ -342,10 +341,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
             Bound::Excluded(&index) => index,
             Bound::Unbounded => u64::MAX,
         };
-        let (first_index, _stall_guard) = (
-            self.log_state.lock().first_index,
-            self.stall_tracker.start_operation(),
-        );
+        let first_index = self.log_state.lock().first_index;
+        let _stall_guard = self.stall_tracker.start_operation();
         self.read(start_index.max(first_index), end_index, usize::MAX)
             .await
     }
@@ -376,7 +373,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
         self.persist_pending_purge().await?;
-        let (group_id, vote) = (self.group_id, *vote);
+        let group_id = self.group_id;
+        let vote = *vote;
         self.write_and_wait(|completion| WriteRequest::Vote {
             group_id,
             vote,
@@ -421,7 +419,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         }
         self.appended_bytes
             .fetch_add(total_bytes, Ordering::Relaxed);
-        let (group_id, stall_guard) = (self.group_id, self.stall_tracker.start_operation());
+        let group_id = self.group_id;
+        let stall_guard = self.stall_tracker.start_operation();
         if self.writer.try_enqueue(WriteRequest::Append {
             group_id,
             entries,
@@ -436,7 +435,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
         self.persist_pending_purge().await?;
-        let (group_id, first_removed_index) = (self.group_id, log_id.index);
+        let group_id = self.group_id;
+        let first_removed_index = log_id.index;
         {
             let mut log_state = self.log_state.lock();
             log_state.cache.drop_from(first_removed_index);

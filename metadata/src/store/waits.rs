@@ -53,7 +53,8 @@ mod tests {
     fn stall_lasts_until_all_guards_drop() {
         let tracker = StallTracker::default();
         assert_eq!(tracker.stall_duration(), Duration::ZERO);
-        let (first_guard, second_guard) = (tracker.start_operation(), tracker.start_operation());
+        let first_guard = tracker.start_operation();
+        let second_guard = tracker.start_operation();
         std::thread::sleep(Duration::from_millis(2));
         assert!(tracker.stall_duration() >= Duration::from_millis(2));
         drop(first_guard);

@@ -146,7 +146,8 @@ impl ChangeLog {
             .iter()
             .rposition(|(first_index, _)| *first_index <= base_index.saturating_add(1))
             .unwrap_or(0);
-        let (mut last_covered_index, mut open_files) = (base_index, Vec::new());
+        let mut last_covered_index = base_index;
+        let mut open_files = Vec::new();
         for (_, path) in files.iter().skip(first_file_position) {
             if last_covered_index >= last_index {
                 break;
@@ -269,7 +270,8 @@ impl ChangeRecord {
     /// Passes each key to `visitor`. Returns `None` if the record is malformed. Only a bug can
     /// cause that, because the record's hash has already been verified.
     fn visit_keys(&self, visitor: &mut KeyVisitor<'_>) -> Option<Result<(), TableError>> {
-        let (mut rest, mut key) = (&*self.encoded_keys, Vec::new());
+        let mut rest = &*self.encoded_keys;
+        let mut key = Vec::new();
         while !rest.is_empty() {
             let (
                 [
@@ -390,7 +392,8 @@ impl ChangedKeys {
 /// Parses arbitrary bytes as a change log file, and returns the number of records and keys.
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) fn count_records_and_keys(bytes: &[u8]) -> (usize, usize) {
-    let (mut record_count, mut key_count) = (0, 0);
+    let mut record_count = 0;
+    let mut key_count = 0;
     let Ok(mut reader) = RecordReader::new(bytes) else {
         return (0, 0);
     };

@@ -157,10 +157,8 @@ impl FjallStore {
     /// is about zero unless flushing has stalled. Call this regularly, because a wait is timed from
     /// the first call that observes it.
     pub fn flush_stall_duration(&self, now: Instant) -> Duration {
-        let (generation, mut monitor) = (
-            self.current_generation.load(),
-            self.flush_stall_monitor.lock(),
-        );
+        let generation = self.current_generation.load();
+        let mut monitor = self.flush_stall_monitor.lock();
         let stall_durations = Space::ALL.map(|space| {
             let tree = &generation.keyspace(space).tree;
             let flushed_seqno =
@@ -176,11 +174,9 @@ impl FjallStore {
         &self,
         thresholds: &CompactionThresholds,
     ) -> Result<bool, TableError> {
-        let (generation, mut compactor, mut has_compacted) = (
-            self.current_generation.load_full(),
-            self.tombstone_compactor.lock(),
-            false,
-        );
+        let generation = self.current_generation.load_full();
+        let mut compactor = self.tombstone_compactor.lock();
+        let mut has_compacted = false;
         for space in Space::ALL {
             let compaction_result = compactor.compact_step_if_needed(
                 &generation.database,
@@ -390,7 +386,8 @@ impl Generation {
             damage_tracker: Arc::clone(&damage_tracker),
             should_remove: AtomicBool::new(false),
         };
-        let (is_obsolete, pre_commit_snapshot) = (AtomicBool::new(false), ArcSwapOption::empty());
+        let is_obsolete = AtomicBool::new(false);
+        let pre_commit_snapshot = ArcSwapOption::empty();
         Ok(Self {
             number: generation_number,
             is_obsolete,

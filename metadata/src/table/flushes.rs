@@ -43,7 +43,8 @@ mod tests {
 
     #[test]
     fn stall_duration_grows_only_while_no_memtable_is_flushed() {
-        let (mut monitor, start_time) = (FlushStallMonitor::default(), Instant::now());
+        let mut monitor = FlushStallMonitor::default();
+        let start_time = Instant::now();
         let mut stall_secs = |flushed_seqno, elapsed_secs| {
             let now = start_time + Duration::from_secs(elapsed_secs);
             monitor

@@ -40,7 +40,8 @@ fn write_increment_in_runs(
     run_bytes_max: usize,
 ) -> Result<SnapshotSummary, TableError> {
     let mut writer = RowStreamWriter::new(out, MAGIC)?;
-    let (mut run_keys, mut run_bytes) = (BTreeSet::new(), 0);
+    let mut run_keys = BTreeSet::new();
+    let mut run_bytes = 0;
     let mut write_run = |run_keys: &mut BTreeSet<(Space, Vec<u8>)>| {
         std::mem::take(run_keys)
             .into_iter()
@@ -71,7 +72,8 @@ pub fn read_increment(
     visit_changes: &mut dyn FnMut(Changes) -> Result<(), TableError>,
 ) -> Result<SnapshotSummary, TableError> {
     read_chunks(input, MAGIC, &mut |mut chunk| {
-        let (mut changes, mut row_count) = (Changes::default(), 0);
+        let mut changes = Changes::default();
+        let mut row_count = 0;
         while !chunk.is_empty() {
             let (Row { space, key, value }, rest) =
                 split_first_row(chunk).ok_or(SnapshotError::Corrupt)?;

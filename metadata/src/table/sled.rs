@@ -142,7 +142,8 @@ impl Store for SledStore {
             .open_tree(tree_name(&self.store_name, new_tree_number))
             .map_err(store_error)?;
         let mut new_mirror = MemoryTable::default();
-        let (mut batch, mut batch_chunk_count) = (sled::Batch::default(), 0);
+        let mut batch = sled::Batch::default();
+        let mut batch_chunk_count = 0;
         let summary = snapshot::read_snapshot(snapshot, &mut |space, key, value| {
             for (chunk_number, chunk) in split_into_chunks(value).enumerate() {
                 batch.insert(chunk_key(space, key, chunk_number), chunk);

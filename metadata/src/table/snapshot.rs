@@ -210,7 +210,8 @@ pub(super) fn read_chunks(
     if actual_header[..10] != encode_header(magic)[..10] {
         return Err(SnapshotError::UnknownFormat.into());
     }
-    let (mut chunk, mut row_count) = (Vec::new(), 0);
+    let mut chunk = Vec::new();
+    let mut row_count = 0;
     loop {
         let mut chunk_len_bytes = [0; 4];
         reader.read_hashed(&mut chunk_len_bytes)?;

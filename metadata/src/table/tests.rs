@@ -175,10 +175,8 @@ fn rejected_snapshot_leaves_fjall_unchanged() {
 fn view_stays_readable_across_snapshot_installs() {
     let dir = tempfile::tempdir().unwrap();
     let store = FjallStore::open(dir.path()).unwrap();
-    let (sample_snapshot, empty_snapshot) = (
-        snapshot_bytes(&sample_table()),
-        snapshot_bytes(&MemoryTable::default()),
-    );
+    let sample_snapshot = snapshot_bytes(&sample_table());
+    let empty_snapshot = snapshot_bytes(&MemoryTable::default());
     store.install(&mut sample_snapshot.as_slice()).unwrap();
     // Simulate a snapshot export that has taken its view but not yet read a row.
     let view = store.freeze().unwrap();
@@ -243,8 +241,9 @@ fn killed_fjall_store_recovers_to_checkpoint_or_later_commit() {
     let dir = tempfile::tempdir().unwrap();
     let live_dir = dir.path().join("live");
     let store = FjallStore::open(&live_dir).unwrap();
-    let (mut model, mut expected_snapshot_by_commit, mut checkpointed_commit) =
-        (MemoryTable::default(), BTreeMap::new(), 0);
+    let mut model = MemoryTable::default();
+    let mut expected_snapshot_by_commit = BTreeMap::new();
+    let mut checkpointed_commit = 0;
     expected_snapshot_by_commit.insert(0, snapshot_bytes(&model));
     let mut lost_commit_counts = Vec::new();
     for commit_number in 1..=240u64 {
@@ -305,7 +304,8 @@ fn killed_fjall_store_recovers_to_checkpoint_or_later_commit() {
 fn hole_in_unsynced_journal_loses_only_commits_since_checkpoint() {
     let dir = tempfile::tempdir().unwrap();
     let live_dir = dir.path().join("live");
-    let (mut model, mut expected_snapshot_by_commit) = (MemoryTable::default(), Vec::new());
+    let mut model = MemoryTable::default();
+    let mut expected_snapshot_by_commit = Vec::new();
     expected_snapshot_by_commit.push(snapshot_bytes(&model));
     let store = FjallStore::open(&live_dir).unwrap();
     let mut last_synced_offset = 0;
@@ -420,7 +420,8 @@ fn one_row_per_space(spaces: &[Space], key: u64, value_bytes: usize) -> Changes 
 fn memtables_are_flushed_despite_busy_worker() {
     let dir = tempfile::tempdir().unwrap();
     let store = std::sync::Arc::new(FjallStore::open(dir.path()).unwrap());
-    let (first_space, other_spaces) = (&Space::ALL[..1], &Space::ALL[1..]);
+    let first_space = &Space::ALL[..1];
+    let other_spaces = &Space::ALL[1..];
     // Commit on another thread, so that the test can time out if fjall's worker deadlocks and the
     // commits hang.
     let (done_sender, done_receiver) = std::sync::mpsc::channel();
@@ -451,7 +452,8 @@ fn memtables_are_flushed_despite_busy_worker() {
         .recv_timeout(Duration::from_secs(100))
         .expect("the commits should not block");
     writer.join().unwrap();
-    let (start_time, mut flush_stall_duration) = (Instant::now(), Duration::MAX);
+    let start_time = Instant::now();
+    let mut flush_stall_duration = Duration::MAX;
     while flush_stall_duration > Duration::ZERO || store.memtable_bytes() > 9 << 20 {
         assert!(
             start_time.elapsed() < Duration::from_secs(100),
@@ -466,7 +468,8 @@ fn memtables_are_flushed_despite_busy_worker() {
 fn commits_are_atomic_to_readers_during_flush() {
     let dir = tempfile::tempdir().unwrap();
     let store = FjallStore::open(dir.path()).unwrap();
-    let (first_space, last_space) = (Space::Raft, Space::ReleaseQueue);
+    let first_space = Space::Raft;
+    let last_space = Space::ReleaseQueue;
     let commit_large_batches = || {
         for commit_number in 0..25u8 {
             let empty_table = MemoryTable::default();
@@ -583,8 +586,8 @@ fn sstables_survive_damaged_manifest() {
     };
     let manifest_number_bytes = std::fs::read(keyspace_dir.join("current")).unwrap();
     let manifest_path = keyspace_dir.join(format!("v{}", manifest_number_bytes[0]));
-    let (intact_manifest, original_sstable_count) =
-        (std::fs::read(&manifest_path).unwrap(), count_sstables());
+    let intact_manifest = std::fs::read(&manifest_path).unwrap();
+    let original_sstable_count = count_sstables();
     for offset in (0..intact_manifest.len()).step_by(41) {
         let mut corrupted_manifest = intact_manifest.clone();
         corrupted_manifest[offset] ^= 1;
@@ -704,7 +707,8 @@ fn table_shrinks_after_half_its_rows_are_deleted() {
         }
     };
     // Writing a large row at `last_key` fills the memtable and forces a flush.
-    let (rows_per_commit, large_row_key) = (1000_u64, u64::MAX);
+    let rows_per_commit = 1000_u64;
+    let large_row_key = u64::MAX;
     let should_remove = |key: u64| key.is_multiple_of(2);
     for is_removal_pass in [false, true] {
         for first_key in (0..30 * rows_per_commit).step_by(rows_per_commit as usize) {
@@ -749,7 +753,9 @@ fn table_shrinks_after_half_its_rows_are_deleted() {
         !store.compact_tombstones(&low_space_thresholds).unwrap(),
         "compaction should be skipped when free space is low"
     );
-    let (start_time, mut merge_count, mut attempts_without_merge) = (Instant::now(), 0, 0);
+    let start_time = Instant::now();
+    let mut merge_count = 0;
+    let mut attempts_without_merge = 0;
     // Keep trying for a while, because `compact_tombstones` may merge nothing while fjall runs a
     // compaction of its own.
     while attempts_without_merge < 20 {

@@ -75,7 +75,8 @@ impl TombstoneCompactor {
         keyspace: &Keyspace,
         thresholds: &CompactionThresholds,
     ) -> fjall::Result<bool> {
-        let (tree, tombstone_count) = (&keyspace.tree, keyspace.tree.tombstone_count());
+        let tree = &keyspace.tree;
+        let tombstone_count = keyspace.tree.tombstone_count();
         let Some(unremovable_count) = self.unremovable_tombstone_counts.get_mut(space as usize)
         else {
             return Ok(false);
@@ -99,10 +100,8 @@ impl TombstoneCompactor {
             .with_level_ratio_policy(vec![LEVEL_RATIO]);
         // Keep the row versions that readers' snapshots can still see.
         let gc_seqno = database.supervisor.snapshot_tracker.get_seqno_safe_to_gc();
-        let (lsm_version_before, was_fjall_compacting) = (
-            tree.current_version().id(),
-            database.active_compactions() > 0,
-        );
+        let lsm_version_before = tree.current_version().id();
+        let was_fjall_compacting = database.active_compactions() > 0;
         let result = tree.compact(Arc::new(strategy), gc_seqno);
         let has_merged = result.is_ok() && tree.current_version().id() != lsm_version_before;
         // Count the remaining tombstones as unremovable in two cases:

@@ -17,10 +17,8 @@ async fn replica_with_lost_store_cannot_reuse_its_id() {
     cluster.stop_replica(3).await;
 
     // If only the log is lost, the replica detects the loss from its own directory.
-    let (log_dir, renamed_log_dir) = (
-        cluster.replica_dir(3).join("log"),
-        cluster.replica_dir(3).join("aside"),
-    );
+    let log_dir = cluster.replica_dir(3).join("log");
+    let renamed_log_dir = cluster.replica_dir(3).join("aside");
     std::fs::rename(&log_dir, &renamed_log_dir).unwrap();
     let error = cluster.start_replica(3).await.unwrap_err();
     assert!(matches!(error, StartError::Identity(_)), "{error}");
@@ -96,10 +94,8 @@ async fn start_rejects_second_bootstrap_foreign_directory_and_busy_port() {
 async fn lost_cluster_is_not_bootstrapped_again_automatically() {
     let mut cluster = Cluster::start().await;
     cluster.connect().await;
-    let (marker_paths, start_time) = (
-        [1, 2, 3].map(|id| cluster.bootstrap_marker_paths(id)),
-        Instant::now(),
-    );
+    let marker_paths = [1, 2, 3].map(|id| cluster.bootstrap_marker_paths(id));
+    let start_time = Instant::now();
     let is_marker_fully_written =
         |marker_path| std::fs::read_to_string(marker_path).is_ok_and(|text| text.ends_with('\n'));
     while !marker_paths.iter().flatten().all(is_marker_fully_written) {

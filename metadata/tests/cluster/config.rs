@@ -63,7 +63,8 @@ async fn config_loaded_in_pages_is_consistent_despite_concurrent_changes() {
         .unwrap()
     };
     write_a_and_z(0).await;
-    let (last_acknowledged_value, is_done) = (Cell::new(0), Cell::new(false));
+    let last_acknowledged_value = Cell::new(0);
+    let is_done = Cell::new(false);
     let writer_loop = async {
         while !is_done.get() {
             write_a_and_z(last_acknowledged_value.get() + 1).await;

@@ -188,7 +188,8 @@ async fn replica_joins_child_group_despite_damaged_child_tables() {
     // every replica has copied the parent's tables for the child. Stop replica 3 to keep the split
     // pending.
     cluster.stop_replica(3).await;
-    let (metadata, deadline) = (&writer.metadata, Instant::now() + TIMEOUT);
+    let metadata = &writer.metadata;
+    let deadline = Instant::now() + TIMEOUT;
     let child_group = start_split(metadata, writer.group_of("key-7")).await;
     while fetch_split_status(metadata)
         .await

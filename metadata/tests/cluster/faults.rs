@@ -22,17 +22,13 @@ async fn failover_takes_under_3_seconds_and_loses_nothing() {
     let should_stop = Arc::new(AtomicBool::new(false));
     // The number of writes completed by each task, and the highest write latency of any task, in
     // milliseconds.
-    let (write_counts, max_latency_ms) = (
-        Arc::<[AtomicU64; 4]>::default(),
-        Arc::new(AtomicU64::new(0)),
-    );
+    let write_counts = Arc::<[AtomicU64; 4]>::default();
+    let max_latency_ms = Arc::new(AtomicU64::new(0));
     let writer_tasks: Vec<_> = (0..4u8)
         .map(|task_index| {
-            let (writer, should_stop, write_counts) = (
-                Arc::clone(&writer),
-                Arc::clone(&should_stop),
-                Arc::clone(&write_counts),
-            );
+            let writer = Arc::clone(&writer);
+            let should_stop = Arc::clone(&should_stop);
+            let write_counts = Arc::clone(&write_counts);
             let max_latency_ms = Arc::clone(&max_latency_ms);
             tokio::spawn(async move {
                 while !should_stop.load(Ordering::Relaxed) {
@@ -157,8 +153,8 @@ async fn partitioned_leader_serves_no_reads_or_writes() {
     let command_ticket = writer.lease.allocate_command();
     let unacknowledged_put = writer.put_command(command_ticket.id(), key, 66, Precondition::None);
     let commit_task = tokio::spawn({
-        let (old_leader_client, unacknowledged_put) =
-            (old_leader_client.clone(), unacknowledged_put.clone());
+        let old_leader_client = old_leader_client.clone();
+        let unacknowledged_put = unacknowledged_put.clone();
         async move { old_leader_client.commit(group, unacknowledged_put).await }
     });
     let majority_addresses = cluster

@@ -96,7 +96,8 @@ impl Cluster {
     ) -> Self {
         let addresses: BTreeMap<u64, SocketAddr> =
             (1..=replica_count).map(|id| (id, free_address())).collect();
-        let (mut proxies, snapshot_gate) = (BTreeMap::new(), Arc::<SnapshotGate>::default());
+        let mut proxies = BTreeMap::new();
+        let snapshot_gate = Arc::<SnapshotGate>::default();
         for from_id in 1..=replica_count {
             for to_id in (1..=replica_count).filter(|to_id| *to_id != from_id) {
                 proxies.insert(
@@ -106,7 +107,8 @@ impl Cluster {
             }
         }
         let temp_dir = tempfile::tempdir().unwrap();
-        let (servers, replace_lost) = (BTreeMap::new(), false);
+        let servers = BTreeMap::new();
+        let replace_lost = false;
         let log_archive_bytes = if log_retained_entries < 2_000 {
             0
         } else {
@@ -544,26 +546,22 @@ impl Proxy {
         let shared_partition_flag = Arc::new(watch::Sender::new(false));
         let shared_reset_signal = Arc::new(Notify::new());
         let upstream_shaper = Arc::<TrafficShaper>::default();
-        let (partition_flag, reset_signal, to_upstream_shaper) = (
-            Arc::clone(&shared_partition_flag),
-            Arc::clone(&shared_reset_signal),
-            Arc::clone(&upstream_shaper),
-        );
+        let partition_flag = Arc::clone(&shared_partition_flag);
+        let reset_signal = Arc::clone(&shared_reset_signal);
+        let to_upstream_shaper = Arc::clone(&upstream_shaper);
         tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
-                let (partition_flag, reset_signal, snapshot_gate) = (
-                    partition_flag.subscribe(),
-                    Arc::clone(&reset_signal),
-                    Arc::clone(&snapshot_gate),
-                );
-                let (to_upstream_shaper, to_client_shaper) =
-                    (Arc::clone(&to_upstream_shaper), TrafficShaper::default());
+                let partition_flag = partition_flag.subscribe();
+                let reset_signal = Arc::clone(&reset_signal);
+                let snapshot_gate = Arc::clone(&snapshot_gate);
+                let to_upstream_shaper = Arc::clone(&to_upstream_shaper);
+                let to_client_shaper = TrafficShaper::default();
                 tokio::spawn(async move {
                     let Ok(upstream) = TcpStream::connect(upstream_address).await else {
                         return;
                     };
-                    let ((client_reader, client_writer), (upstream_reader, upstream_writer)) =
-                        (client.into_split(), upstream.into_split());
+                    let (client_reader, client_writer) = client.into_split();
+                    let (upstream_reader, upstream_writer) = upstream.into_split();
                     tokio::select! {
                         () = forward_bytes(client_reader, upstream_writer, partition_flag.clone(), &snapshot_gate, &to_upstream_shaper) => {}
                         () = forward_bytes(upstream_reader, client_writer, partition_flag, &snapshot_gate, &to_client_shaper) => {}

@@ -64,10 +64,8 @@ async fn wait_until_no_group_is_moving(metadata: &Metadata) {
 
 /// Waits until exactly `replica_ids` host the metadata group, and all of them are its voters.
 async fn wait_until_hosted_on(metadata: &Metadata, group: MetaGroupId, replica_ids: &[u64]) {
-    let (start_time, expected_replica_ids) = (
-        Instant::now(),
-        BTreeSet::from_iter(replica_ids.iter().copied()),
-    );
+    let start_time = Instant::now();
+    let expected_replica_ids = BTreeSet::from_iter(replica_ids.iter().copied());
     loop {
         let status = fetch_status(metadata).await;
         let hosting_replicas = status.replicas.iter().filter(|(_, replica)| {
@@ -99,7 +97,8 @@ async fn wait_until_hosted_on(metadata: &Metadata, group: MetaGroupId, replica_i
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn group_moves_away_and_back_under_load_and_its_old_data_is_removed() {
     let (mut cluster, fourth_replica, writer) = start_with_fourth_replica().await;
-    let (metadata, group) = (writer.metadata.clone(), MetaGroupId(2));
+    let metadata = writer.metadata.clone();
+    let group = MetaGroupId(2);
     let write_load = WriteLoad::start(&writer);
     // Move the group off its current leader.
     let original_leader_id = wait_for_leader(&metadata, group).await;
@@ -153,7 +152,8 @@ async fn group_moves_away_and_back_under_load_and_its_old_data_is_removed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn move_resumes_after_replica_restarts() {
     let (mut cluster, fourth_replica, writer) = start_with_fourth_replica().await;
-    let (metadata, group) = (writer.metadata.clone(), MetaGroupId(1));
+    let metadata = writer.metadata.clone();
+    let group = MetaGroupId(1);
     let write_load = WriteLoad::start(&writer);
     metadata
         .cluster_command(move_command(group, 1, 4))
@@ -263,7 +263,8 @@ async fn replica_removes_its_copy_of_a_group_that_moved_away_while_it_was_down()
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn move_to_dead_replica_can_be_cancelled() {
     let (mut cluster, fourth_replica, writer) = start_with_fourth_replica().await;
-    let (metadata, group) = (writer.metadata.clone(), MetaGroupId(3));
+    let metadata = writer.metadata.clone();
+    let group = MetaGroupId(3);
     fourth_replica.shutdown().await;
     metadata
         .cluster_command(move_command(group, 2, 4))
@@ -297,7 +298,8 @@ async fn group_survives_leader_loss_while_move_awaits_snapshot() {
     let mut cluster = Cluster::new_unstarted(5).await;
     cluster.start_all(true).await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
-    let (metadata, group) = (writer.metadata.clone(), writer.group_of("key"));
+    let metadata = writer.metadata.clone();
+    let group = writer.group_of("key");
     for number in 0..60 {
         writer.put_object(&format!("key-{number}"), number).await;
     }

@@ -238,9 +238,11 @@ async fn client_survives_migration_of_all_replicas() {
     cluster.start_all(true).await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
     writer.put_object("before", 1).await;
-    let (mut peer_addresses, mut new_replicas) = (cluster.server_config(1).peers, Vec::new());
+    let mut peer_addresses = cluster.server_config(1).peers;
+    let mut new_replicas = Vec::new();
     for old_id in 1..=3u64 {
-        let (new_id, listen_address) = (old_id + 3, free_address());
+        let new_id = old_id + 3;
+        let listen_address = free_address();
         peer_addresses.insert(new_id, listen_address.into());
         let dir = cluster.replica_dir(new_id);
         let config = MetadataServerConfig {

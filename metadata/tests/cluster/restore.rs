@@ -42,7 +42,8 @@ async fn read_exports_into_backup(
     exports: Vec<GroupExport>,
     backup_number: u64,
 ) -> (Catalogue, Vec<Vec<u8>>) {
-    let (mut catalogue_entries, mut snapshots) = (Vec::new(), Vec::new());
+    let mut catalogue_entries = Vec::new();
+    let mut snapshots = Vec::new();
     for mut export in exports {
         let mut snapshot = Vec::new();
         while let Some(chunk) = export.next_chunk().await.unwrap() {
@@ -130,11 +131,9 @@ async fn put_retained_version(writer: &ObjectWriter, key: &str, etag_byte: u8) -
 
 /// Returns the first byte of a version's ETag, and the version's attributes.
 async fn read_version(writer: &ObjectWriter, key: &str, version_id: VersionId) -> (u8, Attributes) {
-    let (bucket, object_key, version_ref) = (
-        writer.bucket.id,
-        ObjectKey::new(key).unwrap(),
-        VersionRef::Id(version_id),
-    );
+    let bucket = writer.bucket.id;
+    let object_key = ObjectKey::new(key).unwrap();
+    let version_ref = VersionRef::Id(version_id);
     let query = IndexQuery::Version {
         bucket,
         key: object_key,
@@ -231,8 +230,10 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
         disks: Vec::new(),
     };
     let spawn_restore = move |should_truncate_snapshot: bool| {
-        let (replica_locations, catalogue) = (replica_locations.clone(), catalogue.clone());
-        let (snapshots, used_ids) = (snapshots.clone(), used_ids.clone());
+        let replica_locations = replica_locations.clone();
+        let catalogue = catalogue.clone();
+        let snapshots = snapshots.clone();
+        let used_ids = used_ids.clone();
         tokio::task::spawn_blocking(move || {
             assert!(
                 should_truncate_snapshot
@@ -577,7 +578,8 @@ async fn cluster_is_restored_from_sole_surviving_replica_and_others_rejoin() {
         },
     )]);
     let lost_replica_addresses = BTreeMap::from([1, 2].map(|id| (id, address_of(id))));
-    let (survivor_dir, lost_replica_dir) = (cluster.replica_dir(3), cluster.replica_dir(1));
+    let survivor_dir = cluster.replica_dir(3);
+    let lost_replica_dir = cluster.replica_dir(1);
     let restore_task = tokio::task::spawn_blocking(move || {
         assert!(matches!(
             SurvivingReplica::open(&lost_replica_dir, CLUSTER_ID),

@@ -16,10 +16,8 @@ const OBJECT_COUNT: u8 = 50;
 async fn start_cluster_with_rollback() -> (Cluster, ObjectWriter) {
     let mut cluster = Cluster::start().await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
-    let (replica_dir, earlier_copy_dir) = (
-        cluster.replica_dir(2),
-        cluster.replica_dir(2).with_extension("copy"),
-    );
+    let replica_dir = cluster.replica_dir(2);
+    let earlier_copy_dir = cluster.replica_dir(2).with_extension("copy");
     wait_until_caught_up(&writer.metadata, 2).await;
     cluster.stop_replica(2).await;
     assert!(

@@ -400,7 +400,9 @@ async fn cluster_time_follows_majority_clock_once_object_lock_is_used() {
     let cluster = Cluster::start().await;
     let metadata = cluster.connect().await;
     for node_number in 1..=3 {
-        let (endpoints, rack, disks) = (Vec::new(), "r".to_owned(), vec![(DiskId(node_number), 1)]);
+        let endpoints = Vec::new();
+        let rack = "r".to_owned();
+        let disks = vec![(DiskId(node_number), 1)];
         let register_command = ClusterCommand::RegisterNode {
             node: NodeId(node_number),
             endpoints,
@@ -414,7 +416,8 @@ async fn cluster_time_follows_majority_clock_once_object_lock_is_used() {
             .unwrap();
     }
     // One node's clock is ten years ahead.
-    let (correct_clock_ms, fast_clock_ms) = (1_800_000_000_000, 2_100_000_000_000);
+    let correct_clock_ms = 1_800_000_000_000;
+    let fast_clock_ms = 2_100_000_000_000;
     let send_heartbeats = async || {
         for (node, clock_ms) in
             (1..)
@@ -486,8 +489,11 @@ async fn cluster_time_follows_majority_clock_once_object_lock_is_used() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_opening_its_disks_is_down_despite_heartbeats() {
     let cluster = Cluster::start().await;
-    let (metadata, node) = (cluster.connect().await, NodeId(1));
-    let (endpoints, rack, disks) = (Vec::new(), "r".to_owned(), vec![(DiskId(1), 1)]);
+    let metadata = cluster.connect().await;
+    let node = NodeId(1);
+    let endpoints = Vec::new();
+    let rack = "r".to_owned();
+    let disks = vec![(DiskId(1), 1)];
     let register_command = ClusterCommand::RegisterNode {
         node,
         endpoints,
@@ -528,8 +534,8 @@ async fn node_opening_its_disks_is_down_despite_heartbeats() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn readmitted_node_is_not_marked_out_before_the_full_timeout() {
-    let (mut cluster, node_out_after) =
-        (Cluster::new_unstarted(2_000).await, Duration::from_secs(4));
+    let mut cluster = Cluster::new_unstarted(2_000).await;
+    let node_out_after = Duration::from_secs(4);
     let start_futures = futures::future::join_all((1..=3).map(async |id| {
         let mut config = cluster.server_config(id);
         (config.may_bootstrap, config.node_out_after) = (id == 1, Some(node_out_after));
@@ -541,8 +547,11 @@ async fn readmitted_node_is_not_marked_out_before_the_full_timeout() {
         )
     }));
     cluster.servers = start_futures.await.into_iter().collect();
-    let (metadata, node) = (cluster.connect().await, NodeId(1));
-    let (endpoints, rack, disks) = (Vec::new(), "r".to_owned(), vec![(DiskId(1), 1)]);
+    let metadata = cluster.connect().await;
+    let node = NodeId(1);
+    let endpoints = Vec::new();
+    let rack = "r".to_owned();
+    let disks = vec![(DiskId(1), 1)];
     let register_command = ClusterCommand::RegisterNode {
         node,
         endpoints,

@@ -60,10 +60,8 @@ async fn replica_catches_up_over_slow_link_without_retransmissions() {
     let initial_sent_bytes = cluster.bytes_sent_to(3);
     cluster.start_replica(3).await.unwrap();
     wait_until_caught_up(&writer.metadata, 3).await;
-    let (sent_bytes, backlog_bytes) = (
-        cluster.bytes_sent_to(3) - initial_sent_bytes,
-        OBJECT_COUNT * FILLER_HEADER_BYTES,
-    );
+    let sent_bytes = cluster.bytes_sent_to(3) - initial_sent_bytes;
+    let backlog_bytes = OBJECT_COUNT * FILLER_HEADER_BYTES;
     assert!(
         (backlog_bytes..2 * backlog_bytes).contains(&sent_bytes),
         "{sent_bytes} bytes were sent for a backlog of {backlog_bytes}"

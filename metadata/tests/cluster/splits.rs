@@ -45,7 +45,8 @@ pub async fn wait_until_split_finishes(cluster: &mut Cluster, metadata: &Metadat
 }
 
 pub async fn list_keys(writer: &ObjectWriter) -> Vec<String> {
-    let (mut keys, mut cursor) = (Vec::new(), None);
+    let mut keys = Vec::new();
+    let mut cursor = None;
     loop {
         let request = ListRequest {
             bucket: writer.bucket.id,
@@ -82,18 +83,14 @@ impl WriteLoad {
         let tasks = (0..)
             .zip(&write_counts)
             .map(|(writer_number, write_count)| {
-                let (writer, should_stop, write_count) = (
-                    Arc::clone(writer),
-                    Arc::clone(&should_stop),
-                    Arc::clone(write_count),
-                );
+                let writer = Arc::clone(writer);
+                let should_stop = Arc::clone(&should_stop);
+                let write_count = Arc::clone(write_count);
                 tokio::spawn(async move {
                     while !should_stop.load(Ordering::Relaxed) {
                         let write_number = write_count.load(Ordering::Relaxed);
-                        let (key, etag_byte) = (
-                            format!("{writer_number}/{write_number:06}"),
-                            write_number as u8,
-                        );
+                        let key = format!("{writer_number}/{write_number:06}");
+                        let etag_byte = write_number as u8;
                         put_object_with_retries(&writer, &key, etag_byte).await;
                         assert_eq!(writer.read_etag_byte(&key).await, Some(etag_byte), "{key}");
                         write_count.store(write_number + 1, Ordering::Relaxed);
@@ -154,7 +151,8 @@ async fn split_under_load_loses_and_duplicates_nothing() {
     let writer = Arc::new(ObjectWriter::new(cluster.connect().await).await);
     let write_load = WriteLoad::start(&writer);
     let list_task = {
-        let (writer, should_stop) = (Arc::clone(&writer), Arc::clone(&write_load.should_stop));
+        let writer = Arc::clone(&writer);
+        let should_stop = Arc::clone(&write_load.should_stop);
         let write_counts = write_load.write_counts.clone();
         tokio::spawn(async move {
             while !should_stop.load(Ordering::Relaxed) {
@@ -248,7 +246,8 @@ async fn split_resumes_after_replica_restarts() {
     let writer = Arc::new(ObjectWriter::new(cluster.connect().await).await);
     let write_load = WriteLoad::start(&writer);
     start_split(&writer.metadata, MetaGroupId(1)).await;
-    let (mut poll_count, start_time) = (0, Instant::now());
+    let mut poll_count = 0;
+    let start_time = Instant::now();
     while let Some(split) = fetch_split_status(&writer.metadata).await.current_split {
         assert!(start_time.elapsed() < TIMEOUT, "{split:?}");
         // Restart each replica in turn, at an arbitrary point in the split.

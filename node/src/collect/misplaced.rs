@@ -64,10 +64,8 @@ impl GcWorker {
         if self.metadata.level() == Level::FIRST || is_planted(Bug::VerifiedCopyNotPinned) {
             return Ok(copies);
         }
-        let (placement_group_ids, mut placement_group_by_stripe) = (
-            home_slots.distinct_placement_groups(),
-            HashMap::<StripeId, PlacementGroupId>::new(),
-        );
+        let placement_group_ids = home_slots.distinct_placement_groups();
+        let mut placement_group_by_stripe = HashMap::<StripeId, PlacementGroupId>::new();
         for meta_group_copies in copies
             .chunk_by(|previous, next| previous.key.stripe.meta_group == next.key.stripe.meta_group)
         {
@@ -76,15 +74,13 @@ impl GcWorker {
             else {
                 continue;
             };
-            let (meta_group_id, last_stripe_id) =
-                (first_copy.key.stripe.meta_group, Some(last_copy.key.stripe));
+            let meta_group_id = first_copy.key.stripe.meta_group;
+            let last_stripe_id = Some(last_copy.key.stripe);
             if !self.metadata.index_groups().contains(&meta_group_id) {
                 continue;
             }
-            let (after_stripe_id, limit) = (
-                previous_stripe_id(first_copy.key.stripe),
-                2 * meta_group_copies.len() as u32,
-            );
+            let after_stripe_id = previous_stripe_id(first_copy.key.stripe);
+            let limit = 2 * meta_group_copies.len() as u32;
             for queried_meta_group_id in self.metadata.group_with_descendants(meta_group_id) {
                 let query = IndexQuery::StripeIds {
                     placement_groups: placement_group_ids.clone(),

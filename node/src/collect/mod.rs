@@ -75,8 +75,8 @@ impl GarbageCollector {
     ) -> Self {
         let counters = Arc::<GcCounters>::default();
         let scan_rate_limiter = RateLimiter::new(config.gc.copies_per_second);
-        let (pause_between_rounds, worker_counters) =
-            (config.gc.pause_between_rounds, Arc::clone(&counters));
+        let pause_between_rounds = config.gc.pause_between_rounds;
+        let worker_counters = Arc::clone(&counters);
         let worker = Arc::new(GcWorker {
             metadata,
             scan_rate_limiter,
@@ -149,7 +149,8 @@ struct RoundInputs {
 
 impl GcWorker {
     async fn run_rounds_forever(self: Arc<Self>, open_disks: watch::Receiver<OpenDisks>) {
-        let (mut previous_round_inputs, mut stalled_sweeps) = (None, StalledSweeps::new());
+        let mut previous_round_inputs = None;
+        let mut stalled_sweeps = StalledSweeps::new();
         loop {
             stalled_sweeps.retain(|_, sweep_task| !sweep_task.is_finished());
             let disks: DisksToSweep = open_disks

@@ -40,7 +40,8 @@ impl DiskSweep<'_> {
         };
         let initial_incarnation = metadata_incarnation.clone();
         let home_slots = DiskSlots::new(&self.worker.metadata.map(), self.store.id());
-        let (mut cursor, mut garbage_candidates) = (None, Vec::new());
+        let mut cursor = None;
+        let mut garbage_candidates = Vec::new();
         loop {
             let page = self.read_copy_page(cursor).await?;
             self.worker

@@ -159,7 +159,8 @@ impl DiskSweep<'_> {
     }
 
     fn log_collection_suspended(&self, state_mark: &StateMark) -> Option<MetadataIncarnation> {
-        let (target_id, mark) = (self.store.id(), format!("{:032x}", state_mark.id));
+        let target_id = self.store.id();
+        let mark = format!("{:032x}", state_mark.id);
         tracing::error!(
             %target_id, mark,
             "garbage collection is suspended: the metadata service lost its state or was rolled \

@@ -137,7 +137,8 @@ impl FaultyDisk {
             file.visible_bytes.clone_from(&file.durable_bytes);
         }
         let inodes_by_name = state.durable_inodes_by_name.clone();
-        let (last_inode, durable_inodes_by_name) = (state.last_inode, inodes_by_name.clone());
+        let last_inode = state.last_inode;
+        let durable_inodes_by_name = inodes_by_name.clone();
         let new_state = FaultyDiskState {
             inodes_by_name,
             durable_inodes_by_name,
@@ -278,7 +279,8 @@ impl Disk for FaultyDisk {
         self.state.lock().find_inode(name).map(FaultyFile)
     }
     fn truncate(&self, file: &FaultyFile, length_bytes: u64) -> io::Result<()> {
-        let (mut state, new_len) = (self.state.lock(), length_bytes as usize);
+        let mut state = self.state.lock();
+        let new_len = length_bytes as usize;
         let contents = state
             .files_by_inode
             .get_mut(&file.0)

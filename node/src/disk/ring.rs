@@ -36,7 +36,8 @@ impl ReadRing {
     /// opcodes (see io_uring_enter(2)). Without this check, every read on those kernels would fail
     /// with `EINVAL`, and the disk would appear damaged.
     pub(super) fn new() -> Option<Self> {
-        let (ring, mut probe) = (IoUring::new(QUEUE_DEPTH).ok()?, Probe::new());
+        let ring = IoUring::new(QUEUE_DEPTH).ok()?;
+        let mut probe = Probe::new();
         ring.submitter().register_probe(&mut probe).ok()?;
         supports_read_opcode(&probe).then_some(Self(ring))
     }
@@ -48,7 +49,8 @@ impl ReadRing {
         let entries: Vec<_> = ranges
             .iter_mut()
             .map(|range| {
-                let (address, length) = (range.buffer.as_mut_ptr(), range.buffer.len() as u32);
+                let address = range.buffer.as_mut_ptr();
+                let length = range.buffer.len() as u32;
                 opcode::Read::new(types::Fd(range.file.as_raw_fd()), address, length)
                     .offset(range.offset)
                     .build()
@@ -81,7 +83,8 @@ impl ReadRing {
         return_codes: &mut [i32],
     ) {
         let entry_count = return_codes.len();
-        let (mut submitted_count, mut completed_count) = (0, 0);
+        let mut submitted_count = 0;
+        let mut completed_count = 0;
         while completed_count < entry_count {
             while submitted_count < entry_count
                 && submitted_count - completed_count < QUEUE_DEPTH as usize

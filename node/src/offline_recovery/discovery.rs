@@ -33,11 +33,9 @@ pub async fn discover_cluster(
     cluster_key: &ClusterKey,
     seed_addresses: Vec<NodeAddress>,
 ) -> Result<DiscoveredCluster, OpenError> {
-    let (mut discovered_cluster, mut responsive_node_ids, mut pending_addresses) = (
-        DiscoveredCluster::default(),
-        BTreeSet::new(),
-        seed_addresses,
-    );
+    let mut discovered_cluster = DiscoveredCluster::default();
+    let mut responsive_node_ids = BTreeSet::new();
+    let mut pending_addresses = seed_addresses;
     while pending_addresses
         .iter()
         .any(|address| !address.endpoints.is_empty())
@@ -198,8 +196,8 @@ mod tests {
                 })
                 .collect(),
         };
-        let (stale_topology, newest_topology) =
-            (make_topology(10, 2, 3), make_topology(20, 3, 1500));
+        let stale_topology = make_topology(10, 2, 3);
+        let newest_topology = make_topology(20, 3, 1500);
         assert!(newest_topology.to_bytes().len() > 2 * TOPOLOGY_CHUNK_BYTES);
         nodes[0].state.set_topology(Arc::new(stale_topology));
         nodes[1]

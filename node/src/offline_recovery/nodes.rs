@@ -77,7 +77,8 @@ impl RecoveryDisks {
                 .map(|address| list_disks(&domain, cluster, address)),
         )
         .await;
-        let (mut sources, mut failures) = (Vec::<Box<dyn RecoverySource>>::new(), Vec::new());
+        let mut sources = Vec::<Box<dyn RecoverySource>>::new();
+        let mut failures = Vec::new();
         let mut seen_disk_ids = BTreeSet::new();
         for (address, listing_result) in addresses.iter().zip(listing_results) {
             match listing_result {
@@ -152,10 +153,8 @@ async fn list_disks(
     cluster: ClusterId,
     address: &NodeAddress,
 ) -> Result<(Vec<RemoteDisk>, Vec<String>), ListDisksError> {
-    let (hello, mut last_error) = (
-        Hello::to_any_node(cluster),
-        ListDisksError::NoUsableEndpoint,
-    );
+    let hello = Hello::to_any_node(cluster);
+    let mut last_error = ListDisksError::NoUsableEndpoint;
     for endpoint in address
         .endpoints
         .iter()
@@ -297,7 +296,8 @@ impl RemoteDisk {
         cursor: Option<ShardKey>,
         limit: usize,
     ) -> Result<CopyPage, FetchError> {
-        let (disk, after_key) = (self.id, cursor.as_ref().map(CopyKey::from));
+        let disk = self.id;
+        let after_key = cursor.as_ref().map(CopyKey::from);
         let limit = limit.min(usize::from(COPIES_PER_PAGE_MAX)) as u16;
         let response_future = self.node.with_retries(async |peer| {
             match peer
@@ -337,15 +337,13 @@ impl RemoteDisk {
             payload_bytes,
             ..
         } = *copy;
-        let (shard_ref, payload_len) = (
-            ShardRef {
-                stripe,
-                index,
-                disk: self.id,
-                digest,
-            },
-            payload_bytes as usize,
-        );
+        let shard_ref = ShardRef {
+            stripe,
+            index,
+            disk: self.id,
+            digest,
+        };
+        let payload_len = payload_bytes as usize;
         if payload_len > SHARD_BYTES_MAX {
             return Err(FetchError::WrongShard);
         }

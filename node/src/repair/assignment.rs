@@ -314,8 +314,10 @@ mod tests {
     fn failed_shards_are_skipped_but_new_overrides_are_not() {
         let mut map = test_cluster_map();
         map.groups[0].slots[3].sources = vec![DiskId(14)];
-        let (shard_3, mut failed_shards) = (ShardIndex::new(3).unwrap(), FailedShards::default());
-        let (failed_stripe, mut new_stripe) = (stripe_row(0, &[(3, 9)]), stripe_row(0, &[(3, 9)]));
+        let shard_3 = ShardIndex::new(3).unwrap();
+        let mut failed_shards = FailedShards::default();
+        let failed_stripe = stripe_row(0, &[(3, 9)]);
+        let mut new_stripe = stripe_row(0, &[(3, 9)]);
         new_stripe.id.counter += 1;
         failed_shards.add(&failed_stripe, shard_3);
         let assignment = RepairAssignment::new(&map, std::iter::once(DiskId(3)))
@@ -373,8 +375,8 @@ mod tests {
         let mut map = test_cluster_map();
         map.nodes.get_mut(&NodeId(9)).unwrap().state = NodeState::Down;
         let assignment = RepairAssignment::new(&map, std::iter::once(DiskId(3)));
-        let (stripe_without_overrides, less_redundant_stripe) =
-            (stripe_row(1, &[]), stripe_row(1, &[(3, 4), (5, 4)]));
+        let stripe_without_overrides = stripe_row(1, &[]);
+        let less_redundant_stripe = stripe_row(1, &[(3, 4), (5, 4)]);
         assert!(
             assignment.urgency_rank(&less_redundant_stripe)
                 < assignment.urgency_rank(&stripe_without_overrides)

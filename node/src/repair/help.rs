@@ -95,7 +95,8 @@ impl ReconstructionHelper {
                 let input_shards = sources
                     .fetch_inputs(&row, &candidate_inputs, verify_mode)
                     .await?;
-                let (codec, row) = (Arc::clone(&self.resources.codec), row.clone());
+                let codec = Arc::clone(&self.resources.codec);
+                let row = row.clone();
                 let reconstruct_blocking = move || {
                     self::reconstruct_and_verify(
                         &*codec,
@@ -333,7 +334,8 @@ mod tests {
 
     #[test]
     fn helpers_rotate_and_require_feature_level() {
-        let (mut map, lost_index) = (test_cluster_map(), ShardIndex::new(4).unwrap());
+        let mut map = test_cluster_map();
+        let lost_index = ShardIndex::new(4).unwrap();
         map.nodes.get_mut(&NodeId(9)).unwrap().state = NodeState::Down;
         let helper_ids = |feature_level, stripe_counter| {
             let node_ids = helper_candidates(
@@ -358,7 +360,8 @@ mod tests {
 
     #[test]
     fn least_busy_helper_is_chosen_and_ties_go_to_used_helpers() {
-        let (loads, started_at) = (HelperLoads::default(), Instant::now());
+        let loads = HelperLoads::default();
+        let started_at = Instant::now();
         let pick_at = |node_numbers: &[u32], now| {
             let mut candidate_node_ids: Vec<NodeId> =
                 node_numbers.iter().copied().map(NodeId).collect();
@@ -370,7 +373,8 @@ mod tests {
             guard
         };
         let pick = |node_numbers: &[u32]| pick_at(node_numbers, started_at);
-        let (first_guard, second_guard) = (pick(&[4, 5, 6]), pick(&[4, 5, 6]));
+        let first_guard = pick(&[4, 5, 6]);
+        let second_guard = pick(&[4, 5, 6]);
         assert_eq!(
             (first_guard.node_id, second_guard.node_id),
             (NodeId(4), NodeId(5))

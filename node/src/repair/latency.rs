@@ -47,7 +47,8 @@ mod tests {
 
     #[test]
     fn slow_disks_rank_last_until_samples_expire() {
-        let (latencies, started_at) = (DiskLatencies::default(), Instant::now());
+        let latencies = DiskLatencies::default();
+        let started_at = Instant::now();
         let [fast_disk, slow_disk] = [1, 2].map(DiskId);
         for _ in 0..3 {
             latencies.record_latency(fast_disk, Duration::from_millis(20), started_at);

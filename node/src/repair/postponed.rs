@@ -129,7 +129,8 @@ mod tests {
 
     #[test]
     fn repeated_failures_back_off_until_conditions_change() {
-        let (postponed_shards, started_at) = (PostponedShards::default(), Instant::now());
+        let postponed_shards = PostponedShards::default();
+        let started_at = Instant::now();
         let instant_after_seconds = |seconds| started_at + Duration::from_secs(seconds).scaled();
         let make_conditions = |epoch, writable_disks: &[u32]| RetryConditions {
             map_epoch: Epoch(epoch),
@@ -151,7 +152,8 @@ mod tests {
                 .shards_to_skip(conditions, instant_after_seconds(seconds))
                 .shard_count
         };
-        let (unchanged_conditions, mut now_seconds) = (make_conditions(1, &[7]), 0);
+        let unchanged_conditions = make_conditions(1, &[7]);
+        let mut now_seconds = 0;
         for backoff_seconds in [5, 10, 20, 40, 80, 160, 300, 300] {
             assert_eq!(skipped_count(&unchanged_conditions, now_seconds), 0);
             record_failure(unchanged_conditions.clone(), now_seconds);

@@ -90,8 +90,9 @@ impl RepairJob {
             row,
             shards_to_repair,
         } = self;
-        let (mut repaired_shards, mut missing_shards, mut failed_shards) =
-            (Vec::new(), Vec::new(), Vec::new());
+        let mut repaired_shards = Vec::new();
+        let mut missing_shards = Vec::new();
+        let mut failed_shards = Vec::new();
         for shard_to_repair in shards_to_repair {
             match context.check_local_copy(&row, shard_to_repair).await {
                 LocalCopyStatus::Intact => repaired_shards.push(shard_to_repair),
@@ -108,7 +109,8 @@ impl RepairJob {
                 }
             }
         }
-        let (mut lost_shards, mut latency_sample) = (Vec::new(), None);
+        let mut lost_shards = Vec::new();
+        let mut latency_sample = None;
         let record_buffer_bytes = record_bytes(row.shard_bytes()).next_multiple_of(4096);
         if !missing_shards.is_empty() {
             // Shards are copied one at a time, so it is enough to reserve memory for one record.
@@ -267,7 +269,8 @@ impl RepairContext {
         shard_to_repair: ShardToRepair,
         source_disks: SourceDisks,
     ) -> Option<VerifiedRecord<Buffer>> {
-        let (map, payload_offset) = (&self.sources.map, payload_offset_bytes(row.shard_bytes()));
+        let map = &self.sources.map;
+        let payload_offset = payload_offset_bytes(row.shard_bytes());
         let is_eligible = |holder_disk_id: &DiskId| {
             *holder_disk_id != shard_to_repair.home_disk
                 && map.is_lost(*holder_disk_id) == (source_disks == SourceDisks::Poisoned)
@@ -320,8 +323,8 @@ impl RepairContext {
         row: &StripeRow,
         shard_to_repair: ShardToRepair,
     ) -> Option<VerifiedRecord<Buffer>> {
-        let (payload_offset, shard_bytes) =
-            (payload_offset_bytes(row.shard_bytes()), row.shard_bytes());
+        let payload_offset = payload_offset_bytes(row.shard_bytes());
+        let shard_bytes = row.shard_bytes();
         let ShardSources {
             map,
             local_disks,
@@ -378,7 +381,8 @@ impl RepairContext {
         repaired_shards: &mut Vec<ShardToRepair>,
         failed_shards: &mut Vec<ShardToRepair>,
     ) -> Result<(), FetchError> {
-        let (mut tried_input_sets, mut candidates_to_reread) = (BTreeSet::new(), None);
+        let mut tried_input_sets = BTreeSet::new();
+        let mut candidates_to_reread = None;
         let attempts_verifying_inputs = iter::once(None)
             .chain((0..PARITY_SHARDS).map(Some))
             .map(|first_parity_index| (first_parity_index, VerifyMode::EachShard));
@@ -469,11 +473,10 @@ impl RepairContext {
                     .await?,
             );
         }
-        let (map, codec) = (
-            Arc::clone(&self.sources.map),
-            Arc::clone(&self.sources.resources.codec),
-        );
-        let (row, lost_shards) = (row.clone(), lost_shards.to_vec());
+        let map = Arc::clone(&self.sources.map);
+        let codec = Arc::clone(&self.sources.resources.codec);
+        let row = row.clone();
+        let lost_shards = lost_shards.to_vec();
         let reconstruction_task = tokio::task::spawn_blocking(move || {
             let payload_range = payload_offset_bytes(row.shard_bytes())
                 ..payload_offset_bytes(row.shard_bytes()) + row.shard_bytes();
@@ -548,8 +551,8 @@ fn verify_and_build_record(
     shard_to_repair: ShardToRepair,
     record_buffer: Buffer,
 ) -> Option<VerifiedRecord<Buffer>> {
-    let (payload_offset, shard_bytes) =
-        (payload_offset_bytes(row.shard_bytes()), row.shard_bytes());
+    let payload_offset = payload_offset_bytes(row.shard_bytes());
+    let shard_bytes = row.shard_bytes();
     let block_checksums =
         block_sums(record_buffer.get(payload_offset..payload_offset + shard_bytes)?);
     let shard_checksums = ShardChecksums {

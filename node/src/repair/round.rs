@@ -278,7 +278,8 @@ impl<'a> RepairRound<'a> {
         &self,
         assignment: &RepairAssignment<'_>,
     ) -> Result<(u64, BTreeSet<usize>), RoundError> {
-        let (mut shard_count, mut urgency_ranks) = (0, BTreeSet::new());
+        let mut shard_count = 0;
+        let mut urgency_ranks = BTreeSet::new();
         let mut row_scan = assignment.start_row_scan(&self.worker.metadata);
         while let Some(page) = row_scan.next_page().await? {
             for row in &page {

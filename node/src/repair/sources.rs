@@ -114,7 +114,8 @@ impl ShardSources {
         lost_indices: &[ShardIndex],
         first_parity_index: Option<usize>,
     ) -> Result<Vec<ShardIndex>, FetchError> {
-        let (start_index, shape) = (row.id.counter as usize, row.shape());
+        let start_index = row.id.counter as usize;
+        let shape = row.shape();
         let candidate_indices = (0..TOTAL_SHARDS)
             .filter_map(|step| ShardIndex::new((start_index.wrapping_add(step)) % TOTAL_SHARDS))
             .filter(|index| shape.stores_shard(*index) && !lost_indices.contains(index));
@@ -164,14 +165,10 @@ impl ShardSources {
         candidate_indices: &[ShardIndex],
         verify_mode: VerifyMode,
     ) -> Result<Vec<FetchedShard>, FetchError> {
-        let (mut untried_candidates, required_input_count) = (
-            candidate_indices.iter().copied(),
-            row.shape().data_shard_count(),
-        );
-        let (mut inputs, mut last_error) = (
-            Vec::with_capacity(required_input_count),
-            FetchError::ConnectionLost,
-        );
+        let mut untried_candidates = candidate_indices.iter().copied();
+        let required_input_count = row.shape().data_shard_count();
+        let mut inputs = Vec::with_capacity(required_input_count);
+        let mut last_error = FetchError::ConnectionLost;
         while inputs.len() < required_input_count {
             let indices_to_fetch: Vec<ShardIndex> = untried_candidates
                 .by_ref()
@@ -279,11 +276,12 @@ impl ShardSources {
             disk: holder_disk_id,
             digest,
         };
-        let (payload_range, started_at) =
-            (payload_offset..payload_offset + shard_bytes, Instant::now());
+        let payload_range = payload_offset..payload_offset + shard_bytes;
+        let started_at = Instant::now();
         let mut skips_remote_verification = self.feature_level >= VERIFY_AT_READER_LEVEL;
         loop {
-            let (epoch, bytes) = (self.map.epoch, shard_bytes as u32);
+            let epoch = self.map.epoch;
+            let bytes = shard_bytes as u32;
             let make_request = |request_id, destination| match skips_remote_verification {
                 true => ToNode::FetchUnverified {
                     epoch,

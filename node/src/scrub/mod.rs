@@ -52,8 +52,8 @@ impl NodeScrubbers {
         open_disks: watch::Receiver<OpenDisks>,
         metadata: &Metadata,
     ) -> Self {
-        let (counters, latest_request_number) =
-            (Arc::<ScrubCounters>::default(), watch::Sender::new(0));
+        let counters = Arc::<ScrubCounters>::default();
+        let latest_request_number = watch::Sender::new(0);
         let spawner = ScrubberSpawner {
             config: config.scrub,
             metadata: metadata.clone(),
@@ -119,7 +119,8 @@ impl ScrubberSpawner {
             let disks = open_disks.borrow_and_update().clone();
             for (disk_id, store) in disks {
                 scrubber_tasks.entry(disk_id).or_insert_with(|| {
-                    let (metadata, counters) = (self.metadata.clone(), Arc::clone(&self.counters));
+                    let metadata = self.metadata.clone();
+                    let counters = Arc::clone(&self.counters);
                     let scrubber = DiskScrubber::new(
                         store,
                         metadata,

@@ -134,10 +134,13 @@ impl ScrubState {
             rest = tail;
             Some(u64::from_le_bytes(*number))
         };
-        let (uptime_s, cycle_start_s, encoded_cycle_end_s) =
-            (next_u64()?, next_u64()?, next_u64()?);
-        let (covered_request_number, completed_request_number, bytes_read, sequence_limit) =
-            (next_u64()?, next_u64()?, next_u64()?, next_u64()?);
+        let uptime_s = next_u64()?;
+        let cycle_start_s = next_u64()?;
+        let encoded_cycle_end_s = next_u64()?;
+        let covered_request_number = next_u64()?;
+        let completed_request_number = next_u64()?;
+        let bytes_read = next_u64()?;
+        let sequence_limit = next_u64()?;
         let phase = match rest.split_first()? {
             (0, []) => ScrubPhase::Idle,
             (1, []) => ScrubPhase::CompareTable,

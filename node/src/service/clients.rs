@@ -100,7 +100,8 @@ impl DirectReadClients {
                 pool_bytes,
             )
         };
-        let (mut listener_domain, mut listeners) = (None, Vec::new());
+        let mut listener_domain = None;
+        let mut listeners = Vec::new();
         if !providers.is_empty() {
             let listener_domain_config =
                 make_domain_config(providers, config.client_bytes - total_private_pool_bytes);

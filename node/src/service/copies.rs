@@ -18,10 +18,8 @@ pub(super) fn spawn_list_page(
     request_id: u32,
     pending_response: PendingResponse,
 ) {
-    let (after_key, limit) = (
-        after_key.map(ShardKey::from),
-        usize::from(limit.clamp(1, COPIES_PER_PAGE_MAX)),
-    );
+    let after_key = after_key.map(ShardKey::from);
+    let limit = usize::from(limit.clamp(1, COPIES_PER_PAGE_MAX));
     tokio::spawn(async move {
         let listing_result = store
             .run_blocking(move |store| store.list_copies(after_key, limit))

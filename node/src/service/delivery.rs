@@ -271,7 +271,8 @@ impl GatewayDeliveries {
         let ChunkDelivery {
             shard, digest_kind, ..
         } = *delivery;
-        let (start, shard_bytes) = (delivery.offset as usize, delivery.shard_bytes as usize);
+        let start = delivery.offset as usize;
+        let shard_bytes = delivery.shard_bytes as usize;
         let chunk_range = start..start + delivery.bytes as usize;
         if chunk_range.is_empty() || chunk_range.end > shard_bytes || shard_bytes > SHARD_BYTES_MAX
         {

@@ -217,7 +217,8 @@ mod tests {
 
     #[test]
     fn only_a_moved_slot_makes_older_sender_stale() {
-        let (epoch_check, mut map) = (EpochCheck::new(NodeId(1)), build_map(14));
+        let epoch_check = EpochCheck::new(NodeId(1));
+        let mut map = build_map(14);
         epoch_check.set_map_if_newer(&Arc::new(map.clone()));
         assert_eq!(
             epoch_check.check_store(LOCAL_DISK, Epoch(1)),
@@ -286,7 +287,8 @@ mod tests {
 
     #[test]
     fn disk_marked_out_serves_no_requests() {
-        let (epoch_check, mut map) = (EpochCheck::new(NodeId(1)), build_map(14));
+        let epoch_check = EpochCheck::new(NodeId(1));
+        let mut map = build_map(14);
         epoch_check.set_map_if_newer(&Arc::new(map.clone()));
         assert!(epoch_check.can_serve_reads(LOCAL_DISK));
         advance_epoch(&epoch_check, &mut map, |map| {

@@ -295,10 +295,8 @@ mod tests {
             ))
             .unwrap()
         };
-        let (staging, client_domain) = (
-            StagingMemory::new(open_domain("node", STAGING_BYTES_MIN)),
-            open_domain("client", 1 << 20),
-        );
+        let staging = StagingMemory::new(open_domain("node", STAGING_BYTES_MIN));
+        let client_domain = open_domain("client", 1 << 20);
         let pool = staging.domain.pool().clone();
         let leased_buffers: Vec<_> =
             std::iter::from_fn(|| pool.try_lease(RECORD_BYTES_MAX)).collect();

@@ -81,10 +81,8 @@ impl SharedNodeState {
             .disks
             .iter()
             .map(|disk_config| (disk_config.id, DiskOpenState::Opening(Arc::default())));
-        let (open_disks, unopened_disk_states) = (
-            watch::Sender::default(),
-            watch::Sender::new(initial_states.collect()),
-        );
+        let open_disks = watch::Sender::default();
+        let unopened_disk_states = watch::Sender::new(initial_states.collect());
         Self {
             open_disks,
             placeholder_statuses,

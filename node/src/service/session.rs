@@ -245,7 +245,8 @@ impl PeerSession {
                 return self.on_stored(slot_index, slot_buffer, Err(error)).await;
             }
         };
-        let (disk_id, sender_epoch) = (record.header().disk, record.header().epoch);
+        let disk_id = record.header().disk;
+        let sender_epoch = record.header().epoch;
         let Some(store) = self.node_state.disk(disk_id) else {
             let error = self.node_state.epoch_check.to_stale_epoch_if_outdated(
                 self.node_state.unopened_disk_error(disk_id),
@@ -348,7 +349,8 @@ impl PeerSession {
                 bytes,
                 destination: peer_memory,
             } => {
-                let (epoch, skip_verification) = (None, false);
+                let epoch = None;
+                let skip_verification = false;
                 self.start_or_queue_fetch(FetchRequest {
                     request_id,
                     shard,
@@ -368,7 +370,8 @@ impl PeerSession {
                 bytes,
                 destination: peer_memory,
             } => {
-                let (epoch, skip_verification) = (Some(epoch), false);
+                let epoch = Some(epoch);
+                let skip_verification = false;
                 self.start_or_queue_fetch(FetchRequest {
                     request_id,
                     shard,
@@ -388,7 +391,8 @@ impl PeerSession {
                 bytes,
                 destination: peer_memory,
             } => {
-                let (epoch, skip_verification) = (Some(epoch), true);
+                let epoch = Some(epoch);
+                let skip_verification = true;
                 self.start_or_queue_fetch(FetchRequest {
                     request_id,
                     shard,
@@ -548,7 +552,8 @@ impl PeerSession {
         if let (None, Some(first_fetch)) =
             (&self.pending_buffer_lease, self.waiting_fetches.front())
         {
-            let (pool, buffer_bytes) = (self.pool.clone(), required_buffer_bytes(first_fetch));
+            let pool = self.pool.clone();
+            let buffer_bytes = required_buffer_bytes(first_fetch);
             self.pending_buffer_lease =
                 Some(Box::pin(async move { pool.lease(buffer_bytes).await }));
         }
@@ -583,8 +588,8 @@ impl PeerSession {
             bytes: request.bytes,
         };
         self.fetches_in_flight.fetch_add(1, Ordering::Relaxed);
-        let (connection, fetches_in_flight) =
-            (self.connection.clone(), self.fetches_in_flight.clone());
+        let connection = self.connection.clone();
+        let fetches_in_flight = self.fetches_in_flight.clone();
         let can_reader_thread_post =
             connection.provider() != Provider::Tcp || request.bytes <= READER_THREAD_TCP_BYTES_MAX;
         let on_done = move |result: Result<FetchedBlocks<Buffer>, (Buffer, ShardError)>| {

@@ -363,13 +363,12 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
     }
 
     fn sleep_for_rate_limit(&self, moved_bytes: u64) {
-        let (bytes_per_second, mut state) = (
-            self.shared
-                .space
-                .compaction_bytes_per_second
-                .load(Ordering::Relaxed),
-            self.shared.space.lock(),
-        );
+        let bytes_per_second = self
+            .shared
+            .space
+            .compaction_bytes_per_second
+            .load(Ordering::Relaxed);
+        let mut state = self.shared.space.lock();
         let delay_ms = (moved_bytes * 1000)
             .checked_div(bytes_per_second)
             .unwrap_or(0);

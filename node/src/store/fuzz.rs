@@ -99,7 +99,8 @@ pub fn record(bytes: &[u8]) -> bool {
             Ok(record) => {
                 assert_eq!(Some(*record.header()), parsed_header);
                 let record_bytes = record.header().record_bytes();
-                let (stamp_end, bytes) = (STAMP_BYTES, record.into_memory());
+                let stamp_end = STAMP_BYTES;
+                let bytes = record.into_memory();
                 assert!(
                     VerifiedRecord::verify(bytes.clone(), record_bytes).is_ok(),
                     "a verified record must verify again"
@@ -171,10 +172,8 @@ fn scan_and_check(segment_contents: &[u8], verify_payloads: bool) -> Vec<Scanned
         return Vec::new();
     };
     disk.corrupt_file("segment", |bytes| bytes.extend_from_slice(segment_contents));
-    let (segment_bytes, file_bytes) = (
-        segment_contents.len() as u32 - 1,
-        segment_contents.len() as u64,
-    );
+    let segment_bytes = segment_contents.len() as u32 - 1;
+    let file_bytes = segment_contents.len() as u64;
     let header = SegmentHeader {
         generation_id: SEGMENT_GENERATION_ID,
         order: 1,
@@ -189,7 +188,8 @@ fn scan_and_check(segment_contents: &[u8], verify_payloads: bool) -> Vec<Scanned
     let mut scanner =
         SegmentScanner::new(&mut engine, &file, file_bytes, header, 0, verify_payloads);
     let mut records: Vec<ScannedRecord> = Vec::new();
-    let (mut previous_end, mut previous_sequence) = (FIRST_RECORD_OFFSET, None);
+    let mut previous_end = FIRST_RECORD_OFFSET;
+    let mut previous_sequence = None;
     while let Some(scanned_record) = scanner.next_record() {
         assert!(
             scanned_record.offset >= previous_end
@@ -291,10 +291,8 @@ fn with_valid_checksums(bytes: &[u8], digest_source: DigestSource) -> Vec<u8> {
             dest.copy_from_slice(&crc.to_le_bytes());
         }
     } else if let Ok(header) = ShardHeader::read(&record, crc64) {
-        let (payload_bytes, payload_offset) = (
-            header.payload_bytes as usize,
-            payload_offset_bytes(header.payload_bytes as usize),
-        );
+        let payload_bytes = header.payload_bytes as usize;
+        let payload_offset = payload_offset_bytes(header.payload_bytes as usize);
         let payload = record
             .get(payload_offset..payload_offset + payload_bytes)
             .filter(|_| digest_source == DigestSource::Payload);
@@ -361,10 +359,8 @@ mod tests {
     fn shard_record(shard_index: usize, fill_byte: u8, sequence_number: u64) -> Vec<u8> {
         let payload = vec![fill_byte; SHARD_BYTES_MIN];
         let block_checksums = tenfour_erasure::block_sums(&payload);
-        let (shard_index, payload_bytes) = (
-            ShardIndex::new(shard_index).unwrap(),
-            SHARD_BYTES_MIN as u32,
-        );
+        let shard_index = ShardIndex::new(shard_index).unwrap();
+        let payload_bytes = SHARD_BYTES_MIN as u32;
         let digest = shard_digest(
             test_stripe_id(),
             shard_index,
@@ -536,7 +532,8 @@ mod tests {
         };
         // End each input with an extra record. The input's last block lies beyond the segment's
         // end, so it is not scanned.
-        let (empty_block, last_record) = (vec![0; BLOCK_BYTES], shard_record(1, 0, 90));
+        let empty_block = vec![0; BLOCK_BYTES];
+        let last_record = shard_record(1, 0, 90);
         let two_shards = [
             shard_record(0, 0, 3),
             shard_record(13, 0, 4),

@@ -176,7 +176,8 @@ fn try_read_journal<D: Disk>(
     disk: &D,
     disk_generation: u64,
 ) -> io::Result<Option<GenerationJournal<D::File>>> {
-    let (file, mut engine) = (disk.open(FILE_NAME)?, disk.new_engine()?);
+    let file = disk.open(FILE_NAME)?;
+    let mut engine = disk.new_engine()?;
     let mut read_ring_copy = |copy_index: usize| {
         let mut ring_buffer = AlignedBuffer::zeroed(RING_BYTES);
         read_one_range(

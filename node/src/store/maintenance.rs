@@ -78,13 +78,13 @@ enum MaintenanceTask {
 impl<D: Disk> MaintenanceWorker<D> {
     pub(super) fn new(shared: Arc<SharedDiskState<D>>) -> io::Result<Self> {
         let engine = shared.disk.new_engine()?;
-        let (zero_buffer, zeroing_files, last_check_at) = (
-            AlignedBuffer::zeroed(ZERO_BUFFER_BYTES),
-            Vec::new(),
-            Instant::now(),
-        );
+        let zero_buffer = AlignedBuffer::zeroed(ZERO_BUFFER_BYTES);
+        let zeroing_files = Vec::new();
+        let last_check_at = Instant::now();
         let rebuild_limiter = RebuildLimiter::default();
-        let (index_failing_since, journal, next_segment_to_check) = (None, None, 0);
+        let index_failing_since = None;
+        let journal = None;
+        let next_segment_to_check = 0;
         Ok(Self {
             shared,
             engine,
@@ -305,7 +305,8 @@ impl<D: Disk> MaintenanceWorker<D> {
         else {
             return Ok(());
         };
-        let (start, end) = (start_offset.into(), end_offset.into());
+        let start = start_offset.into();
+        let end = end_offset.into();
         // If the disk is receiving large records, extend the file with `fallocate` instead of
         // writing zeroes. That works only at the end of the file. Space within the file's current
         // length may hold partial writes from a crash, and must be overwritten.
@@ -480,7 +481,8 @@ impl<D: Disk> MaintenanceWorker<D> {
             }
             return Err(error);
         }
-        let (start_offset, limit_offset) = (FIRST_RECORD_OFFSET, header.segment_bytes);
+        let start_offset = FIRST_RECORD_OFFSET;
+        let limit_offset = header.segment_bytes;
         Ok(WriteHead {
             segment_number: header.number,
             file: Arc::new(file),
@@ -623,13 +625,11 @@ fn next_zeroing_task<F>(
         .ready_end_offset
         .saturating_sub(write_head.end_offset)
         .clamp(ZERO_STEP_BYTES_MIN, max_step_bytes);
-    let (start_offset, end_offset) = (
-        write_head.ready_end_offset,
-        write_head
-            .ready_end_offset
-            .saturating_add(step_bytes)
-            .min(write_head.limit_offset),
-    );
+    let start_offset = write_head.ready_end_offset;
+    let end_offset = write_head
+        .ready_end_offset
+        .saturating_add(step_bytes)
+        .min(write_head.limit_offset);
     Some(MaintenanceTask::ZeroRange {
         segment_number: write_head.segment_number,
         start_offset,
@@ -643,7 +643,8 @@ mod tests {
 
     #[test]
     fn unexplained_index_failure_is_retried_for_a_minute() {
-        let (short_duration, long_duration) = (Duration::from_secs(2), Duration::from_secs(61));
+        let short_duration = Duration::from_secs(2);
+        let long_duration = Duration::from_secs(61);
         let emfile_error = fjall::Error::Io(io::Error::from_raw_os_error(libc::EMFILE));
         assert!(is_index_error_transient(&emfile_error, long_duration));
         assert!(

@@ -61,10 +61,8 @@ impl MetadataIncarnation {
 
     fn from_bytes(block: &[u8]) -> Option<Self> {
         let mut reader = FieldReader(block);
-        let (magic, version): ([u8; 8], _) = (
-            reader.read_array()?,
-            u16::from_le_bytes(reader.read_array()?),
-        );
+        let magic: [u8; 8] = reader.read_array()?;
+        let version = u16::from_le_bytes(reader.read_array()?);
         let group_count = usize::from(u16::from_le_bytes(reader.read_array()?));
         let (body, crc) = block.split_at_checked(HEADER_BYTES + group_count * GROUP_ENTRY_BYTES)?;
         if (magic, version) != (MAGIC, FORMAT_VERSION)

@@ -248,11 +248,9 @@ impl<M: RecordMemory> DiskStore<M> {
         let compactor = Compactor::new(Arc::clone(&shared), Arc::clone(&append_queue))?;
         let appender = Appender::new(Arc::clone(&shared), append_queue, torn_record_offsets)?;
         let new_reader = |queue: &Arc<JobQueue<ReadJob<M>>>| {
-            let (shared, queue, read_failures) = (
-                Arc::clone(&shared),
-                Arc::clone(queue),
-                ReadFailures::default(),
-            );
+            let shared = Arc::clone(&shared);
+            let queue = Arc::clone(queue);
+            let read_failures = ReadFailures::default();
             let engine = shared.disk.new_engine()?;
             io::Result::Ok(Reader {
                 engine,
@@ -302,11 +300,9 @@ impl<M: RecordMemory> DiskStore<M> {
     /// Returns the handler for a storage thread's panic. The handler rejects all queued and future
     /// jobs, so that no caller waits for the dead thread.
     fn panic_handler(&self, thread_name: &'static str) -> impl FnOnce(&str) + Send + 'static {
-        let (shared_state, append_queue, read_lanes) = (
-            Arc::clone(&self.shared_state),
-            Arc::clone(&self.append_queue),
-            Arc::clone(&self.read_lanes),
-        );
+        let shared_state = Arc::clone(&self.shared_state);
+        let append_queue = Arc::clone(&self.append_queue);
+        let read_lanes = Arc::clone(&self.read_lanes);
         move |reason| {
             shared_state.health().poison(
                 "a storage thread panicked",

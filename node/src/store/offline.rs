@@ -121,10 +121,8 @@ impl OfflineDiskStore {
         let block_checksums = shard_header
             .read_block_crcs(&record)
             .map_err(|_| ShardError::Damaged)?;
-        let (payload_offset, payload_bytes) = (
-            payload_offset_bytes(shard_header.payload_bytes as usize),
-            shard_header.payload_bytes as usize,
-        );
+        let payload_offset = payload_offset_bytes(shard_header.payload_bytes as usize);
+        let payload_bytes = shard_header.payload_bytes as usize;
         let payload = record
             .get(payload_offset..payload_offset + payload_bytes)
             .filter(|_| is_expected_record)

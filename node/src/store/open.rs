@@ -256,7 +256,8 @@ fn read_headers<D: Disk>(
     segment_numbers: &[u32],
     progress: &ScanProgress,
 ) -> Result<HeaderReadResults, OpenError> {
-    let (mut headers, mut unreadable_segments) = (Vec::new(), Vec::new());
+    let mut headers = Vec::new();
+    let mut unreadable_segments = Vec::new();
     for batch in segment_numbers.chunks(HEADER_BATCH_SIZE) {
         progress.record_disk_response()?;
         for (number, read_result) in read_headers_with_retries(disk, engine, batch)? {

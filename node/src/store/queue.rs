@@ -76,7 +76,8 @@ impl<T> JobQueue<T> {
         if jobs.is_empty() {
             return Vec::new();
         }
-        let (mut state, mut jobs) = (self.state.lock(), jobs.into_iter());
+        let mut state = self.state.lock();
+        let mut jobs = jobs.into_iter();
         if state.is_closed {
             return jobs.map(PushError::Closed).collect();
         }

@@ -253,10 +253,8 @@ impl Tombstone {
             index: ShardIndex::new(usize::from(index))?,
             digest: Digest(reader.read_array()?),
         };
-        let (segment_generation_id, sequence) = (
-            u64::from_le_bytes(reader.read_array()?),
-            u64::from_le_bytes(reader.read_array()?),
-        );
+        let segment_generation_id = u64::from_le_bytes(reader.read_array()?);
+        let sequence = u64::from_le_bytes(reader.read_array()?);
         Some(Self {
             key,
             segment_generation_id,

@@ -39,8 +39,8 @@ impl RedoChanges {
         let mut changes = Self::default();
         match &record.content {
             RecordContent::Shard(shard_header) => {
-                let (key, payload_bytes) =
-                    (ShardKey::from(shard_header), shard_header.payload_bytes);
+                let key = ShardKey::from(shard_header);
+                let payload_bytes = shard_header.payload_bytes;
                 let row = IndexRow {
                     segment_number,
                     offset: record.offset,

@@ -114,8 +114,8 @@ impl<'a, D: Disk> LogReplay<'a, D> {
             .map(|segment| segment.header.order)
             .max()
             .unwrap_or(0);
-        let (mut checkpoint_marker, mut summaries) =
-            (index.load_checkpoint_marker()?, index.segment_summaries()?);
+        let mut checkpoint_marker = index.load_checkpoint_marker()?;
+        let mut summaries = index.segment_summaries()?;
         let mut start_position = checkpoint_marker
             .map(|marker| marker.position)
             .unwrap_or_default();
@@ -395,7 +395,8 @@ impl<'a, D: Disk> LogReplay<'a, D> {
         record: &ScannedRecord,
     ) -> Result<(), OpenError> {
         if let RecordContent::Torn(key) = &record.content {
-            let (segment, offset) = (header.number, record.offset);
+            let segment = header.number;
+            let offset = record.offset;
             tracing::warn!(
                 ?key,
                 segment,

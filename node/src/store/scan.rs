@@ -84,7 +84,9 @@ impl<'a, E: IoEngine> SegmentScanner<'a, E> {
         let window_buffer =
             AlignedBuffer::zeroed(RECORD_BYTES_MAX.max(HEADER_WINDOW_BYTES as usize));
         let scan_offset = start_offset.max(FIRST_RECORD_OFFSET);
-        let (window_start, window_bytes, last_sequence) = (0, 0, None);
+        let window_start = 0;
+        let window_bytes = 0;
+        let last_sequence = None;
         Self {
             engine,
             file,

@@ -49,8 +49,10 @@ pub(super) struct DiskHealth {
 
 impl DiskHealth {
     pub(super) fn new(disk_id: DiskId, dir: PathBuf, on_poison: PoisonCallback) -> Self {
-        let (flush_count, request_count) = (AtomicU64::new(0), AtomicU64::new(0));
-        let (timers, poison_reason) = (DiskTimers::default(), OnceLock::new());
+        let flush_count = AtomicU64::new(0);
+        let request_count = AtomicU64::new(0);
+        let timers = DiskTimers::default();
+        let poison_reason = OnceLock::new();
         Self {
             disk_id,
             dir,
@@ -299,7 +301,8 @@ pub(super) fn spawn_storage_thread(
     thread_main: impl FnOnce() + Send + 'static,
     on_panic: impl FnOnce(&str) + Send + 'static,
 ) -> Result<std::thread::JoinHandle<()>, OpenError> {
-    let (disk_id, span) = (health.disk_id, disk_span(health.disk_id, &health.dir));
+    let disk_id = health.disk_id;
+    let span = disk_span(health.disk_id, &health.dir);
     let guarded_main = move || {
         let _span = span.entered();
         // `AssertUnwindSafe` is justified. Unwinding releases the locks on the shared state, and

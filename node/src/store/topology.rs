@@ -63,10 +63,8 @@ pub(super) fn read<D: Disk>(disk: &D) -> Option<Topology> {
 fn decode(bytes: &[u8]) -> Option<Topology> {
     let mut reader = FieldReader(bytes);
     let magic: [u8; 8] = reader.read_array()?;
-    let (body_len, crc) = (
-        u32::from_le_bytes(reader.read_array()?),
-        u64::from_le_bytes(reader.read_array()?),
-    );
+    let body_len = u32::from_le_bytes(reader.read_array()?);
+    let crc = u64::from_le_bytes(reader.read_array()?);
     let body = reader
         .0
         .get(..body_len as usize)

@@ -17,7 +17,8 @@ const LOST_COUNT_PREFIX: &str = "acknowledged shards lost: ";
 #[test]
 #[ignore = "run as a subprocess by power_cut_loses_shards_only_with_early_ack_bugs"]
 fn power_cut_subprocess() {
-    let (fixture, settings) = (DiskFixture::new(), test_disk_settings(256 << 10, 16));
+    let fixture = DiskFixture::new();
+    let settings = test_disk_settings(256 << 10, 16);
     let disk_store = create_disk_store(fixture.disk.clone(), settings).unwrap();
     let stored_shard_numbers: Vec<u64> = (0..SHARD_COUNT)
         .filter(|number| store(&disk_store, *number, SHARD_BYTES) == Ok(()))

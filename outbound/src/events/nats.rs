@@ -222,7 +222,8 @@ impl BrokerProtocol for NatsPublisher {
         connection: &mut NatsConnection,
         message: &Bytes,
     ) -> io::Result<Result<(), SendError>> {
-        let (subject, payload_len) = (&self.subject, message.len());
+        let subject = &self.subject;
+        let payload_len = message.len();
         if !self.uses_jetstream {
             let pub_command = format!("PUB {subject} {payload_len}\r\n");
             connection

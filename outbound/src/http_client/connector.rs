@@ -148,7 +148,8 @@ impl Service<Uri> for ProxyAwareConnector {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let (connector, proxy) = (self.clone(), self.proxy_for(&uri));
+        let connector = self.clone();
+        let proxy = self.proxy_for(&uri);
         Box::pin(async move { connector.connect(uri, proxy.as_ref()).await })
     }
 }

@@ -134,8 +134,8 @@ async fn http_is_forwarded_with_an_absolute_url() {
 
 #[tokio::test]
 async fn loopback_bypasses_the_proxy_and_gets_no_credentials() {
-    let ((_proxy, proxy_url), (server_listener, _)) =
-        (bind_mock_listener().await, bind_mock_listener().await);
+    let (_proxy, proxy_url) = bind_mock_listener().await;
+    let (server_listener, _) = bind_mock_listener().await;
     let client = client_with_env(HttpClientOptions::default(), &[("HTTP_PROXY", &proxy_url)]);
     let server_url = format!("http://{}/a", server_listener.local_addr().unwrap());
     let (request_head, status) = tokio::join!(
@@ -151,8 +151,8 @@ async fn loopback_bypasses_the_proxy_and_gets_no_credentials() {
 
 #[tokio::test]
 async fn tunnel_is_requested_to_pinned_address() {
-    let ((proxy_listener, proxy_url), (server_listener, _)) =
-        (bind_mock_listener().await, bind_mock_listener().await);
+    let (proxy_listener, proxy_url) = bind_mock_listener().await;
+    let (server_listener, _) = bind_mock_listener().await;
     let server_address = server_listener.local_addr().unwrap();
     let options = HttpClientOptions {
         pinned_addresses: Some(vec![server_address]),

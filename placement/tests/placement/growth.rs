@@ -68,7 +68,8 @@ fn rebalance_in_batches(
     max_concurrent_moves: usize,
     may_reduce_tolerance: bool,
 ) -> (usize, usize) {
-    let (mut move_count, mut batch_count) = (0, 0);
+    let mut move_count = 0;
+    let mut batch_count = 0;
     loop {
         let pending_moves = next_moves(map, max_concurrent_moves);
         if pending_moves.next.is_empty() {
@@ -228,7 +229,8 @@ fn moving_slots_count_against_the_limit_and_are_not_moved_again() {
 
 #[test]
 fn stuck_slots_do_not_block_other_moves() {
-    let (mut map, max_concurrent) = (make_map(14, 1), 64);
+    let mut map = make_map(14, 1);
+    let max_concurrent = 64;
     for group in map.groups.iter_mut().take(max_concurrent) {
         group.slots[0].sources = vec![group.slots[1].disk];
     }

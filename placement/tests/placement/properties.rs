@@ -285,10 +285,9 @@ fn rebalance_and_check(
 ) -> (Vec<PlacementGroup>, usize) {
     let new_groups = rebalance(old_groups, map);
     for (group, fresh_plan_group) in new_groups.iter().zip(plan(map, old_groups.len())) {
-        let (shards_per_node, fresh_shards_per_node) = (
-            shards_per_domain(group_disks(group), |disk| map.node_of(disk)),
-            shards_per_domain(group_disks(&fresh_plan_group), |disk| map.node_of(disk)),
-        );
+        let shards_per_node = shards_per_domain(group_disks(group), |disk| map.node_of(disk));
+        let fresh_shards_per_node =
+            shards_per_domain(group_disks(&fresh_plan_group), |disk| map.node_of(disk));
         assert_eq!(
             shards_per_node, fresh_shards_per_node,
             "{label}: the spread over nodes differs from a new plan"
@@ -405,7 +404,8 @@ fn adding_a_node_moves_few_slots_beyond_its_share() {
         let mut map = build_cluster(&disk_counts, rack_count);
         let group_count = default_group_count(map.disks.len());
         let groups = plan(&map, group_count);
-        let (node_id, disks_per_node) = (disk_counts.len() as u32, disk_counts[0]);
+        let node_id = disk_counts.len() as u32;
+        let disks_per_node = disk_counts[0];
         add_node(
             &mut map,
             node_id,

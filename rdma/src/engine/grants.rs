@@ -229,10 +229,8 @@ impl GrantTable {
             GrantedMemory::Writable(buffer) => {
                 let offset_in_buffer =
                     grant_pool_offset - buffer.pool_offset() + (address - entry.address) as usize;
-                let (buffer, range) = (
-                    Some(buffer),
-                    offset_in_buffer..offset_in_buffer + byte_count as usize,
-                );
+                let buffer = Some(buffer);
+                let range = offset_in_buffer..offset_in_buffer + byte_count as usize;
                 Ok(IncomingWrite {
                     table: self.clone(),
                     key,

@@ -94,8 +94,8 @@ mod tests {
 
     #[test]
     fn each_revocation_callback_runs_once() {
-        let (pending_callback, call_count) =
-            (Arc::new(Mutex::new(None)), Arc::new(AtomicU32::new(0)));
+        let pending_callback = Arc::new(Mutex::new(None));
+        let call_count = Arc::new(AtomicU32::new(0));
         let handle = RevocationHandle::new(Box::new(DeferredPermission(pending_callback.clone())));
         let revoke_and_check_pending = || {
             let call_count = call_count.clone();

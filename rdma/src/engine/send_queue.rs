@@ -233,10 +233,8 @@ impl SendQueue {
     /// connection that keeps making progress does not time out.
     pub(crate) fn oldest_operation_age(&self) -> Option<Duration> {
         let mut state = self.state.lock();
-        let (head_sequence_number, now) = (
-            state.pending_operations.front()?.sequence_number,
-            Instant::now(),
-        );
+        let head_sequence_number = state.pending_operations.front()?.sequence_number;
+        let now = Instant::now();
         let first_seen_at = state
             .head_first_seen
             .filter(|(sequence_number, _)| *sequence_number == head_sequence_number)

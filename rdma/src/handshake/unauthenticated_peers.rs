@@ -117,7 +117,8 @@ mod tests {
     #[tokio::test]
     async fn oldest_peer_is_evicted() {
         let peers = UnauthenticatedPeers::new(2);
-        let (first_peer, second_peer) = (peers.admit(), peers.admit());
+        let first_peer = peers.admit();
+        let second_peer = peers.admit();
         let third_peer = peers.admit();
         assert_eq!(first_peer.unless_evicted(pending::<()>()).await, None);
         assert_eq!(second_peer.unless_evicted(ready(2)).await, Some(2));
@@ -136,7 +137,8 @@ mod tests {
     #[tokio::test]
     async fn silent_peers_are_evicted_before_active_ones() {
         let peers = UnauthenticatedPeers::new(2);
-        let (active_peer, silent_peer) = (peers.admit(), peers.admit());
+        let active_peer = peers.admit();
+        let silent_peer = peers.admit();
         active_peer.mark_active();
         let new_peer = peers.admit();
         assert!(is_still_admitted(&active_peer).await && is_still_admitted(&new_peer).await);

@@ -54,10 +54,8 @@ impl PageAllocator {
             .range((page_count, 0)..)
             .take(SCAN_RUNS_MAX);
         let (run, start_page) = runs.find_map(|&(run_len, first_page)| {
-            let (start_page, end_page) = (
-                first_page.max(page_range.start),
-                (first_page + run_len).min(page_range.end),
-            );
+            let start_page = first_page.max(page_range.start);
+            let end_page = (first_page + run_len).min(page_range.end);
             (end_page.saturating_sub(start_page) >= page_count)
                 .then_some(((run_len, first_page), start_page))
         })?;
@@ -72,10 +70,8 @@ impl PageAllocator {
         page_count: u32,
     ) -> u32 {
         self.remove_run(run_first_page, run_len);
-        let (pages_before, pages_after) = (
-            start_page - run_first_page,
-            run_first_page + run_len - start_page - page_count,
-        );
+        let pages_before = start_page - run_first_page;
+        let pages_after = run_first_page + run_len - start_page - page_count;
         if pages_before > 0 {
             self.insert_run(run_first_page, pages_before);
         }
@@ -92,7 +88,8 @@ impl PageAllocator {
             return;
         }
         self.free_page_count += page_count;
-        let (mut first_page, mut page_count) = (first_page, page_count);
+        let mut first_page = first_page;
+        let mut page_count = page_count;
         if let Some((&previous_first_page, &previous_len)) =
             self.runs_by_first_page.range(..first_page).next_back()
             && previous_first_page + previous_len == first_page

@@ -201,7 +201,8 @@ impl SealedMapping {
     fn set_preferred_numa_node(&self, partition: &NumaPartition) {
         const MPOL_PREFERRED: libc::c_long = 1; // From linux/mempolicy.h.
         let mut node_mask = [0u64; 16];
-        let (node_id, byte_range) = (partition.node_id, partition.bytes());
+        let node_id = partition.node_id;
+        let byte_range = partition.bytes();
         let Some(mask_word) = node_mask.get_mut(node_id / 64) else {
             return;
         };

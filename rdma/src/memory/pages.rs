@@ -120,7 +120,8 @@ impl PagePool {
             allocator: PageAllocator::new(page_count),
             waiters: VecDeque::new(),
         });
-        let (has_waiters, reclaim_callback) = (AtomicBool::new(false), OnceLock::new());
+        let has_waiters = AtomicBool::new(false);
+        let reclaim_callback = OnceLock::new();
         Ok(Arc::new(Self {
             mapping,
             partitions,

@@ -221,10 +221,8 @@ mod tests {
     async fn prefers_local_numa_partition() {
         const PARTITION_BYTES: usize = 2 << 20;
         let pool = Pool::create_on_numa_nodes("test", 2 * PARTITION_BYTES, [0, 1]).unwrap();
-        let (node_0_pool, node_1_pool) = (
-            pool.with_preferred_numa_node(Some(0)),
-            pool.with_preferred_numa_node(Some(1)),
-        );
+        let node_0_pool = pool.with_preferred_numa_node(Some(0));
+        let node_1_pool = pool.with_preferred_numa_node(Some(1));
         let mut held_buffers = Vec::new();
         for (node_pool, expected_partition) in [
             (&node_1_pool, 1),

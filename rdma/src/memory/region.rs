@@ -280,10 +280,8 @@ mod tests {
 
     #[test]
     fn boxed_bytes_become_adopted_buffer() {
-        let (pool, other_pool) = (
-            Pool::create("test", 4096).unwrap(),
-            Pool::create("other", 4096).unwrap(),
-        );
+        let pool = Pool::create("test", 4096).unwrap();
+        let other_pool = Pool::create("other", 4096).unwrap();
         let buffer = pool.adopt_bytes(Box::from(*b"hello"));
         assert_eq!(&buffer[..], b"hello");
         assert!(pool.owns_buffer(&buffer) && !other_pool.owns_buffer(&buffer));

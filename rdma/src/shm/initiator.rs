@@ -193,8 +193,11 @@ fn descriptor_and_message(entry: &PendingOperation) -> (Descriptor, &[u8]) {
             destination,
             immediate,
         } => {
-            let (bytes, source_offset) = (source.len() as u32, source.pool_offset() as u64);
-            let (key, address, immediate) = (destination.key, destination.address, *immediate);
+            let bytes = source.len() as u32;
+            let source_offset = source.pool_offset() as u64;
+            let key = destination.key;
+            let address = destination.address;
+            let immediate = *immediate;
             (
                 Descriptor::Write {
                     key,

@@ -61,14 +61,12 @@ struct Reactor<'a> {
 impl<'a> Reactor<'a> {
     fn new(link: &'a ShmLink) -> Self {
         let pinned_read_sources = VecDeque::new();
-        let (
-            consumed_bytes,
-            completed_count,
-            last_notified_count,
-            unpinned_count,
-            sleep_counter,
-            bytes_since_yield,
-        ) = (0, 0, 0, 0, 0, 0);
+        let consumed_bytes = 0;
+        let completed_count = 0;
+        let last_notified_count = 0;
+        let unpinned_count = 0;
+        let sleep_counter = 0;
+        let bytes_since_yield = 0;
         Self {
             link,
             consumed_bytes,

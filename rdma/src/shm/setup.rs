@@ -63,7 +63,8 @@ pub(crate) async fn connect(
 ) -> Result<Arc<ShmLink>, ConnectError> {
     let mut socket = UnixStream::connect(path).await?;
     let session = local_end.authenticate_as_initiator(&mut socket).await?;
-    let (own_control, wake_event) = (LocalControlBlock::create()?, WakeEvent::new()?);
+    let own_control = LocalControlBlock::create()?;
+    let wake_event = WakeEvent::new()?;
     let encryption_offer = local_end.payload_encryption_offer();
     let request = SetupMessage {
         encryption: encryption_offer,
@@ -136,7 +137,8 @@ pub(crate) async fn accept(
             return Err(error);
         }
     };
-    let (own_control, wake_event) = (LocalControlBlock::create()?, WakeEvent::new()?);
+    let own_control = LocalControlBlock::create()?;
+    let wake_event = WakeEvent::new()?;
     let response = local_end.build_accept_message(Provider::Shm, is_encrypted, private_data);
     let response_bytes = response
         .encode(&session.key, Role::Acceptor)

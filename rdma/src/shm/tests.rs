@@ -41,10 +41,8 @@ struct MaliciousPeerFixture {
 
 impl MaliciousPeerFixture {
     fn new(pool: &Pool) -> Self {
-        let (control_block, peer_pool) = (
-            LocalControlBlock::create().unwrap(),
-            SealedMapping::create("malicious-peer", 1 << 16).unwrap(),
-        );
+        let control_block = LocalControlBlock::create().unwrap();
+        let peer_pool = SealedMapping::create("malicious-peer", 1 << 16).unwrap();
         let peer_resources = setup::PeerResources {
             control: PeerControlBlock::map(control_block.file()).unwrap(),
             pool: PeerMapping::map(peer_pool.file(), 1 << 16).unwrap(),

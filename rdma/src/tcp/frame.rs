@@ -147,7 +147,8 @@ mod tests {
             sequence: 1,
             bytes: test_vector_len("Login"),
         };
-        let (key, address) = (0x0123_4567_89ab_cdef, (1 << 32) + 65_536);
+        let key = 0x0123_4567_89ab_cdef;
+        let address = (1 << 32) + 65_536;
         let write_frame = Frame::Write {
             sequence: 2,
             key,
@@ -162,7 +163,8 @@ mod tests {
     }
 
     fn arbitrary_frame() -> impl Strategy<Value = Frame> {
-        let (any_u64, any_u32) = (any::<u64>, any::<u32>);
+        let any_u64 = any::<u64>;
+        let any_u32 = any::<u32>;
         prop_oneof![
             (
                 any_u64(),

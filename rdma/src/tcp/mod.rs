@@ -68,7 +68,8 @@ impl TcpLink {
         let (encryptor, decryptor) = ciphers
             .map(|ciphers| (ciphers.sealer, ciphers.opener))
             .unzip();
-        let (shutdown, outbox) = (ShutdownSignal::default(), Outbox::new(encryptor));
+        let shutdown = ShutdownSignal::default();
+        let outbox = Outbox::new(encryptor);
         let link = Arc::new(Self {
             queue_pair,
             shutdown,
@@ -144,7 +145,9 @@ fn build_request_frame(sequence: u64, operation: &Operation) -> (Frame, Payload)
             destination,
             immediate,
         } => {
-            let (key, address, bytes) = (destination.key, destination.address, source.len() as u32);
+            let key = destination.key;
+            let address = destination.address;
+            let bytes = source.len() as u32;
             (
                 Frame::Write {
                     sequence,

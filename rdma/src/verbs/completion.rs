@@ -119,7 +119,8 @@ impl CompletionPoller {
     ) -> io::Result<Arc<Self>> {
         let channel = Arc::new(CompletionChannel::create(device)?);
         let entries_per_queue = CQ_ENTRIES_MAX.min(device_cq_entries_max);
-        let (queues, polling_task) = (Mutex::default(), Mutex::default());
+        let queues = Mutex::default();
+        let polling_task = Mutex::default();
         let context = **device;
         Ok(Arc::new(Self {
             context,
@@ -168,11 +169,9 @@ impl CompletionPoller {
             self.completion_vector,
         )?;
         queue.arm()?;
-        let (poll_lock, reserved_entry_count, completion_handlers) = (
-            Mutex::new(()),
-            Mutex::new(entry_count),
-            self.completion_handlers.clone(),
-        );
+        let poll_lock = Mutex::new(());
+        let reserved_entry_count = Mutex::new(entry_count);
+        let completion_handlers = self.completion_handlers.clone();
         let shared_queue = Arc::new(SharedCompletionQueue {
             queue,
             poll_lock,

@@ -191,10 +191,8 @@ impl Device {
         let reports_window_support = attributes.device_cap_flags & window_flags.0 != 0;
         let protection_domain = Arc::new(ProtectionDomain::allocate(&open_device)?);
         let register_pool = |access| {
-            let (base_address, bytes) = (
-                pool.mapping().base_address().as_ptr(),
-                pool.capacity_bytes(),
-            );
+            let base_address = pool.mapping().base_address().as_ptr();
+            let bytes = pool.capacity_bytes();
             // SAFETY: the pool's mapping outlives the region, because `Device` drops its pool after
             // the pool's registration.
             unsafe {
@@ -266,8 +264,8 @@ impl Device {
             _ => {
                 let completion_vector =
                     pollers.len() as u32 % self.open_device.completion_vector_count();
-                let (completion_handlers, numa_node) =
-                    (self.completion_handlers.clone(), self.numa_node);
+                let completion_handlers = self.completion_handlers.clone();
+                let numa_node = self.numa_node;
                 let poller = CompletionPoller::create(
                     &self.open_device,
                     numa_node,

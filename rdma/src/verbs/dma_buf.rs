@@ -39,10 +39,8 @@ pub(super) fn register(
             "DMA-BUF registration needs rdma-core 34 or later; the installed libibverbs is older",
         )
     })?;
-    let (dma_buf_offset, fd) = (
-        dma_buf.offset + start_offset as u64,
-        dma_buf.file.as_raw_fd(),
-    );
+    let dma_buf_offset = dma_buf.offset + start_offset as u64;
+    let fd = dma_buf.file.as_raw_fd();
     // SAFETY: the protection domain and the file descriptor are live. The kernel checks the range,
     // and keeps the memory alive for as long as the region exists.
     unsafe {

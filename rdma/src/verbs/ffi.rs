@@ -372,7 +372,8 @@ impl CompletionChannel {
     /// Consumes and acknowledges one event. Returns the `queue_number` of the completion queue that
     /// raised it (see `CompletionQueue::create`), or `None` if no event is pending.
     pub(super) fn take_event(&self) -> Option<usize> {
-        let (mut raw_cq, mut queue_number) = (null_mut(), null_mut());
+        let mut raw_cq = null_mut();
+        let mut queue_number = null_mut();
         // SAFETY: the channel is live. An event's queue cannot be destroyed until the event is
         // acknowledged, which happens immediately.
         unsafe {

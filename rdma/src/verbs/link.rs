@@ -307,8 +307,9 @@ impl VerbsLink {
 
     fn on_send_completion(&self, request_number: u32, completion_status: status::Type) {
         let is_error = completion_status != status::IBV_WC_SUCCESS;
-        let (mut last_completed_sequence, mut has_operation_failed, mut invalidated_windows) =
-            (0, false, Vec::new());
+        let mut last_completed_sequence = 0;
+        let mut has_operation_failed = false;
+        let mut invalidated_windows = Vec::new();
         {
             let mut state = self.state.lock();
             let completed_index = (request_number

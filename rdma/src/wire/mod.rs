@@ -113,7 +113,8 @@ impl EncryptionOffer {
 
 /// Returns whether the peer has a loopback address or the same address as this end.
 fn is_same_host(local_ip: IpAddr, peer_ip: IpAddr) -> bool {
-    let (local_ip, peer_ip) = (local_ip.to_canonical(), peer_ip.to_canonical());
+    let local_ip = local_ip.to_canonical();
+    let peer_ip = peer_ip.to_canonical();
     local_ip == peer_ip || peer_ip.is_loopback()
 }
 
@@ -139,8 +140,10 @@ mod tests {
                 EncryptionOffer::Required
             ]
         );
-        let (plain, supported, preferred, required) =
-            (offers[0], offers[1], EncryptionOffer::Preferred, offers[2]);
+        let plain = offers[0];
+        let supported = offers[1];
+        let preferred = EncryptionOffer::Preferred;
+        let required = offers[2];
         for (left, right, expected) in [
             (plain, plain, Ok(false)),
             (plain, supported, Ok(false)),

@@ -187,7 +187,9 @@ impl TlsSealer {
         input_limit_bytes: usize,
         out: &mut Vec<u8>,
     ) -> usize {
-        let (mut parts, mut part, mut consumed_bytes) = (parts.into_iter(), &[][..], 0);
+        let mut parts = parts.into_iter();
+        let mut part = &[][..];
+        let mut consumed_bytes = 0;
         let mut record_slices = Vec::new();
         while consumed_bytes < input_limit_bytes {
             record_slices.clear();
@@ -453,8 +455,8 @@ mod tests {
     /// confirmation to the other.
     #[tokio::test]
     async fn confirmations_cannot_be_relayed_between_two_sessions() {
-        let ((mut initiator_stream, relay_to_initiator), (relay_to_acceptor, mut acceptor_stream)) =
-            (duplex(1 << 16), duplex(1 << 16));
+        let (mut initiator_stream, relay_to_initiator) = duplex(1 << 16);
+        let (relay_to_acceptor, mut acceptor_stream) = duplex(1 << 16);
         let relay = async {
             let mut relay_sessions = [
                 (
@@ -511,7 +513,8 @@ mod tests {
             (mut client_sealer, mut client_opener),
             (mut server_sealer, mut server_opener),
         ] = connect_and_split_ends();
-        let (mut request, mut response) = (Vec::new(), Vec::new());
+        let mut request = Vec::new();
+        let mut response = Vec::new();
         client_sealer.seal([&b"request"[..]], usize::MAX, &mut request);
         assert!(decrypt_records(&mut server_opener, &request.repeat(2), usize::MAX).is_err());
         assert_eq!(

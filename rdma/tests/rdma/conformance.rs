@@ -404,7 +404,8 @@ async fn one_frozen_buffer_fans_out_to_fourteen_connections(provider: Provider) 
     }
     let data = pseudorandom_bytes(3, 14 * 4096);
     let stripe = frozen_buffer(&fabric.client, &data);
-    let (mut grants, mut completions) = (Vec::new(), Vec::new());
+    let mut grants = Vec::new();
+    let mut completions = Vec::new();
     for (i, (client, server)) in connection_pairs.iter().enumerate() {
         let grant = grant_zeroed_buffer(server, &fabric.server_domain, 4096).await;
         let shard = stripe.slice(i * 4096..(i + 1) * 4096).unwrap();
@@ -589,10 +590,8 @@ const UNALIGNED_BYTES: usize = 100_003;
 async fn caller_memory_is_accessed_in_place(provider: Provider) {
     let mut fabric = TestFabric::new(provider).await;
     let (client, server) = fabric.connect().await;
-    let (pool, initial_free_bytes) = (
-        fabric.server_domain.pool().clone(),
-        fabric.server_domain.pool().free_bytes(),
-    );
+    let pool = fabric.server_domain.pool().clone();
+    let initial_free_bytes = fabric.server_domain.pool().free_bytes();
     let mut buffer = pool.adopt_bytes(vec![0xee; UNALIGNED_BYTES].into_boxed_slice());
     let original_address = buffer.as_ptr();
     for round in 0..3 {
@@ -652,10 +651,8 @@ async fn caller_memory_is_accessed_in_place(provider: Provider) {
 async fn caller_memory_works_as_write_source_and_read_destination(provider: Provider) {
     let mut fabric = TestFabric::new(provider).await;
     let (client, server) = fabric.connect().await;
-    let (data, pool) = (
-        pseudorandom_bytes(5, UNALIGNED_BYTES),
-        fabric.client.pool().clone(),
-    );
+    let data = pseudorandom_bytes(5, UNALIGNED_BYTES);
+    let pool = fabric.client.pool().clone();
     let source = pool.adopt_bytes(data.clone().into_boxed_slice()).freeze();
     let source_slice = source.slice(1..UNALIGNED_BYTES - 1).unwrap();
     let grant = grant_zeroed_buffer(&server, &fabric.server_domain, UNALIGNED_BYTES).await;

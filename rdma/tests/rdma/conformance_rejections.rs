@@ -347,10 +347,8 @@ async fn revoked_sealed_and_expired_grants_are_rejected(provider: Provider) {
 
 async fn key_is_invalid_on_another_connection(provider: Provider) {
     let mut fabric = TestFabric::new(provider).await;
-    let (granting_pair, other_pair) = (
-        ConnectedPair::new(&mut fabric).await,
-        ConnectedPair::new(&mut fabric).await,
-    );
+    let granting_pair = ConnectedPair::new(&mut fabric).await;
+    let other_pair = ConnectedPair::new(&mut fabric).await;
     let buffer = fabric.server_domain.pool().lease(4096).await.unwrap();
     let grant = granting_pair
         .server_end

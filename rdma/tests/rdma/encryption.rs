@@ -44,10 +44,8 @@ struct DomainPair {
 impl DomainPair {
     async fn new(client_encryption: WireEncryption, server_encryption: WireEncryption) -> Self {
         let cluster_key = ClusterKey::generate();
-        let (client_domain, server_domain) = (
-            open_tcp_domain(&cluster_key, client_encryption),
-            open_tcp_domain(&cluster_key, server_encryption),
-        );
+        let client_domain = open_tcp_domain(&cluster_key, client_encryption);
+        let server_domain = open_tcp_domain(&cluster_key, server_encryption);
         let listener = server_domain
             .listen(&"tcp:127.0.0.1:0".parse().unwrap())
             .await
@@ -72,7 +70,8 @@ impl DomainPair {
         &mut self,
         address: SocketAddr,
     ) -> Result<(Connection, Connection), ConnectError> {
-        let (client_domain, endpoint) = (self.client_domain.clone(), Endpoint::Tcp(address));
+        let client_domain = self.client_domain.clone();
+        let endpoint = Endpoint::Tcp(address);
         let connect_task = tokio::spawn(async move {
             client_domain
                 .connect(&endpoint, ConnectOptions::default())
@@ -225,8 +224,8 @@ async fn start_tampering_proxy(server_address: SocketAddr, attack: Attack) -> So
     tokio::spawn(async move {
         let (client_stream, _) = listener.accept().await.unwrap();
         let server_stream = TcpStream::connect(server_address).await.unwrap();
-        let ((mut client_reader, mut client_writer), (mut server_reader, mut server_writer)) =
-            (client_stream.into_split(), server_stream.into_split());
+        let (mut client_reader, mut client_writer) = client_stream.into_split();
+        let (mut server_reader, mut server_writer) = server_stream.into_split();
         tokio::spawn(async move { tokio::io::copy(&mut server_reader, &mut client_writer).await });
         let mut preamble = [0; PREAMBLE_BYTES];
         // Forward the preamble in two steps, because the client waits for a response after its
@@ -354,13 +353,15 @@ async fn downgrade_to_plaintext_by_a_proxy_fails_the_handshake() {
 /// granted. The receiver decrypts that data when it *seals* the grant. Sealing also revokes the
 /// sender's write access.
 async fn sealing_a_grant_decrypts_its_payload(provider: Provider) {
-    let (cluster_key, dir) = (ClusterKey::generate(), tempfile::tempdir().unwrap());
+    let cluster_key = ClusterKey::generate();
+    let dir = tempfile::tempdir().unwrap();
     let open_domain = |encryption| {
         let mut config = DomainConfig::new(provider, "payloads", cluster_key.clone(), POOL_BYTES);
         (config.encryption, config.allows_payload_encryption) = (encryption, true);
         Domain::open(config).unwrap()
     };
-    let (client_domain, server_domain) = (open_domain(Always), open_domain(Auto));
+    let client_domain = open_domain(Always);
+    let server_domain = open_domain(Auto);
     let mut listener = server_domain
         .listen(&common::endpoint(provider, &dir))
         .await
@@ -371,7 +372,8 @@ async fn sealing_a_grant_decrypts_its_payload(provider: Provider) {
         client_domain.connect(&endpoint, ConnectOptions::default()),
         accept_future
     );
-    let (client_end, server_end) = (client_end.unwrap(), server_end.unwrap());
+    let client_end = client_end.unwrap();
+    let server_end = server_end.unwrap();
     assert!(
         client_end.channel_binding().is_some()
             && client_end.channel_binding() == server_end.channel_binding()

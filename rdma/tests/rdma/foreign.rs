@@ -145,8 +145,8 @@ mod verbs {
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn reads_writes_and_immediates_work() {
         with_step_timeout(async {
-            let (server_domain, client_domain) =
-                (open_foreign_domain("server"), open_foreign_domain("client"));
+            let server_domain = open_foreign_domain("server");
+            let client_domain = open_foreign_domain("client");
             let (server_qp, client_qp) = connect_queue_pairs(
                 (&server_domain, PeerAccess::None),
                 (&client_domain, PeerAccess::ReadWrite),
@@ -234,8 +234,8 @@ mod verbs {
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn unexposed_memory_is_inaccessible() {
         with_step_timeout(async {
-            let (server_domain, client_domain) =
-                (open_foreign_domain("server"), open_foreign_domain("client"));
+            let server_domain = open_foreign_domain("server");
+            let client_domain = open_foreign_domain("client");
             let data = pseudorandom_bytes(3, 4096);
             for case_index in 0..50 {
                 let (write_only_server_qp, client_qp) = connect_queue_pairs(
@@ -348,8 +348,8 @@ mod verbs {
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn buffers_are_held_until_their_operation_completes_or_fails() {
         with_step_timeout(async {
-            let (server_domain, client_domain) =
-                (open_foreign_domain("server"), open_foreign_domain("client"));
+            let server_domain = open_foreign_domain("server");
+            let client_domain = open_foreign_domain("client");
             let (server_qp, client_qp) = connect_queue_pairs(
                 (&server_domain, PeerAccess::None),
                 (&client_domain, PeerAccess::ReadWrite),
@@ -437,8 +437,8 @@ mod verbs {
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn cancelling_a_write_during_posting_closes_the_queue_pair() {
         with_step_timeout(async {
-            let (server_domain, client_domain) =
-                (open_foreign_domain("server"), open_foreign_domain("client"));
+            let server_domain = open_foreign_domain("server");
+            let client_domain = open_foreign_domain("client");
             let (server_qp, client_qp) = connect_queue_pairs(
                 (&server_domain, PeerAccess::None),
                 (&client_domain, PeerAccess::ReadWrite),

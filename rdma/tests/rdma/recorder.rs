@@ -26,8 +26,8 @@ impl RecordingProxy {
         tokio::spawn(async move {
             while let Ok((client_stream, _)) = listener.accept().await {
                 let server_stream = TcpStream::connect(server_address).await.unwrap();
-                let ((client_reader, client_writer), (server_reader, server_writer)) =
-                    (client_stream.into_split(), server_stream.into_split());
+                let (client_reader, client_writer) = client_stream.into_split();
+                let (server_reader, server_writer) = server_stream.into_split();
                 tokio::spawn(forward_and_record(
                     client_reader,
                     server_writer,

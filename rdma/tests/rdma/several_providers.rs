@@ -69,10 +69,8 @@ mod verbs {
 async fn assert_providers_share_one_pool(providers: &[Provider]) {
     with_step_timeout(async {
         let cluster_key = ClusterKey::generate();
-        let (client_domain, server_domain) = (
-            open_domain(providers, &cluster_key),
-            open_domain(providers, &cluster_key),
-        );
+        let client_domain = open_domain(providers, &cluster_key);
+        let server_domain = open_domain(providers, &cluster_key);
         let initial_free_bytes = (
             client_domain.pool().free_bytes(),
             server_domain.pool().free_bytes(),
@@ -137,10 +135,8 @@ async fn assert_providers_share_one_pool(providers: &[Provider]) {
 async fn disabled_provider_is_rejected() {
     with_step_timeout(async {
         let cluster_key = ClusterKey::generate();
-        let (multi_provider_domain, tcp_only_domain) = (
-            open_domain(&SHM_AND_TCP, &cluster_key),
-            open_domain(&[Provider::Tcp], &cluster_key),
-        );
+        let multi_provider_domain = open_domain(&SHM_AND_TCP, &cluster_key);
+        let tcp_only_domain = open_domain(&[Provider::Tcp], &cluster_key);
         assert!(
             multi_provider_domain.supports(Provider::Shm)
                 && !tcp_only_domain.supports(Provider::Shm)
@@ -182,10 +178,8 @@ async fn disabled_provider_is_rejected() {
 async fn clients_spread_over_provider_endpoints() {
     with_step_timeout(async {
         let cluster_key = ClusterKey::generate();
-        let (client_domain, server_domain) = (
-            open_domain(&SHM_AND_TCP, &cluster_key),
-            open_domain(&SHM_AND_TCP, &cluster_key),
-        );
+        let client_domain = open_domain(&SHM_AND_TCP, &cluster_key);
+        let server_domain = open_domain(&SHM_AND_TCP, &cluster_key);
         let dir = tempfile::tempdir().unwrap();
         let shm_endpoint = |name: &str| Endpoint::Shm(dir.path().join(name));
         let tcp_endpoint = |address: &str| format!("tcp:{address}:0").parse::<Endpoint>().unwrap();
@@ -224,7 +218,8 @@ async fn clients_spread_over_provider_endpoints() {
                 client_domain.connect(&bound_endpoints[index], ConnectOptions::default()),
                 accept_future
             );
-            let (client_end, server_end) = (client_end.unwrap(), server_end.unwrap());
+            let client_end = client_end.unwrap();
+            let server_end = server_end.unwrap();
             drop(listener);
             assert!(
                 client_domain
@@ -250,10 +245,8 @@ async fn many_idle_unauthenticated_peers_do_not_block_a_valid_client() {
     TimeScale::try_from(1000.0).unwrap().set_for_process();
     with_step_timeout(async {
         let cluster_key = ClusterKey::generate();
-        let (client_domain, server_domain) = (
-            open_domain(&SHM_AND_TCP, &cluster_key),
-            open_domain(&SHM_AND_TCP, &cluster_key),
-        );
+        let client_domain = open_domain(&SHM_AND_TCP, &cluster_key);
+        let server_domain = open_domain(&SHM_AND_TCP, &cluster_key);
         let mut listener = server_domain
             .listen(&"tcp:127.0.0.1:0".parse().unwrap())
             .await

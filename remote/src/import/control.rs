@@ -153,7 +153,8 @@ impl Import {
     /// the background job restarts its scan of the source. The settings are in effect on every
     /// gateway when this returns.
     pub async fn start(&self) -> Result<(), OpError> {
-        let (backend, bucket_id) = (&*self.backend, self.bucket.id);
+        let backend = &*self.backend;
+        let bucket_id = self.bucket.id;
         // Remove any tombstones that a finished import left behind because of a crash.
         clear_tombstones(&self.metadata, bucket_id).await?;
         let settings_json = serde_json::json!(*self.settings).to_string();
@@ -179,10 +180,8 @@ impl Import {
 
     /// Returns the progress of the current pass (one full scan of the source).
     pub async fn current_pass_progress(&self) -> Result<ImportProgress, OpError> {
-        let (progress, pass_number) = (
-            load_progress(&self.metadata, self.bucket.id).await?,
-            self.settings.pass,
-        );
+        let progress = load_progress(&self.metadata, self.bucket.id).await?;
+        let pass_number = self.settings.pass;
         Ok(progress
             .filter(|progress| progress.pass_number == pass_number)
             .unwrap_or_else(|| ImportProgress {

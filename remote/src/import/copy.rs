@@ -109,7 +109,8 @@ impl SourceObject<'_> {
     /// Fetches the object's tags into `head.attributes`, if `head.has_tags` is set.
     pub(super) async fn fetch_tags_if_any(&self, head: &mut ObjectHead) -> Result<(), RemoteError> {
         if head.has_tags {
-            let (bucket, version_id) = (&self.import.settings.bucket, self.version_id_parameter());
+            let bucket = &self.import.settings.bucket;
+            let version_id = self.version_id_parameter();
             head.attributes.tags = self
                 .client
                 .get_tags(bucket, self.key.as_str(), version_id.as_deref())
@@ -196,8 +197,8 @@ impl SourceObject<'_> {
         let mut part_end = 0_u64;
         let range_headers: Option<Vec<String>> = element_contents(&xml, "Part")
             .map(|part| {
-                let (part_start, part_bytes) =
-                    (part_end, element_text(part, "Size")?.parse::<u64>().ok()?);
+                let part_start = part_end;
+                let part_bytes = element_text(part, "Size")?.parse::<u64>().ok()?;
                 part_end = part_start.checked_add(part_bytes)?;
                 Some(format!("bytes={part_start}-{}", part_end.checked_sub(1)?))
             })
@@ -236,7 +237,8 @@ impl SourceObject<'_> {
         head: &ObjectHead,
     ) -> Result<(Headers, WriteEncryption), ImportError> {
         let mut headers = validated_headers(head)?;
-        let (backend, bucket_name) = (&*self.import.backend, &self.import.bucket.name);
+        let backend = &*self.import.backend;
+        let bucket_name = &self.import.bucket.name;
         let encryption = match &head.kms_encryption {
             // Use the key of the same name, so that a restriction of that key still applies.
             Some(original) if self.import.role == Role::Failback => {
@@ -832,7 +834,8 @@ mod tests {
     async fn second_read_must_match_the_first() {
         let mut hasher = ChecksumHasher::new(ChecksumKind::Crc64Nvme);
         hasher.update(b"first");
-        let (checksum, limiter) = (hasher.finish(), TransferLimiter::new(None));
+        let checksum = hasher.finish();
+        let limiter = TransferLimiter::new(None);
         let intact_result =
             verify_second_read(mock_response("first").await, &checksum, &limiter).await;
         assert!(intact_result.is_ok(), "{intact_result:?}");
@@ -852,7 +855,8 @@ mod tests {
             value: vec![byte; 4],
             parts: None,
         };
-        let (verified, unverified) = (Some(true), Some(false));
+        let verified = Some(true);
+        let unverified = Some(false);
         for (source_etag, is_etag_md5, checksums, expected_outcome) in [
             (make_etag(1, None), true, vec![], verified),
             (make_etag(2, None), true, vec![], None),

@@ -84,7 +84,8 @@ impl Import {
             .get_subresource(remote_bucket.name, "object-lock", "ObjectLockConfiguration")
             .await?;
         let has_default_retention = lock_xml.is_some_and(|xml| xml.contains("<DefaultRetention"));
-        let (limiter, mut report) = (TransferLimiter::new(None), FailbackReport::default());
+        let limiter = TransferLimiter::new(None);
+        let mut report = FailbackReport::default();
         let mut scan = SourceScan::of_all_versions(self, None);
         loop {
             let page = scan.next_page().await?;

@@ -47,7 +47,8 @@ impl KeyHistory {
     fn new(key: &str, listed_versions: &[ListedVersion]) -> Result<Self, ImportError> {
         let object_key =
             ObjectKey::new(key).map_err(|error| ImportError::Rejected(error.to_string()))?;
-        let (mut versions, mut min_next_sequence) = (Vec::new(), 0_u64);
+        let mut versions = Vec::new();
+        let mut min_next_sequence = 0_u64;
         for (index, listed_version) in listed_versions.iter().enumerate().rev() {
             let ListedVersion {
                 ref version_id,
@@ -343,7 +344,8 @@ impl Import {
         {
             return Ok(ListingPage::default());
         }
-        let (client, bucket) = (self.source_client().await?, &self.settings.bucket);
+        let client = self.source_client().await?;
+        let bucket = &self.settings.bucket;
         let mut result = client.list(bucket, &query).await;
         if is_minio_name_rejection(&result)
             && let Some(start_after) = query.start_after.take()
@@ -390,7 +392,8 @@ fn split_at_directories(query: ListQuery) -> (ListQuery, Vec<ListQuery>) {
         start_after,
         ..query.clone()
     };
-    let (mut directory, mut later_queries) = (query.prefix.as_str(), Vec::new());
+    let mut directory = query.prefix.as_str();
+    let mut later_queries = Vec::new();
     for (slash_offset, _) in start_marker.match_indices('/') {
         if slash_offset >= query.prefix.len() {
             let successor_prefix = format!("{}0", &start_marker[..slash_offset]);

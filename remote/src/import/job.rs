@@ -69,10 +69,8 @@ impl Import {
             return Ok(());
         }
         self.abort_uploads(UploadSelection::Abandoned).await?;
-        let (progress, limiter) = (
-            Mutex::new(progress),
-            Arc::new(TransferLimiter::new(self.settings.bytes_per_second)),
-        );
+        let progress = Mutex::new(progress);
+        let limiter = Arc::new(TransferLimiter::new(self.settings.bytes_per_second));
         let result = tokio::select! {
             result = self.copy_remaining_keys(&progress, &limiter) => result,
             Err(error) = self.count_source_versions(&progress) => Err(error),
@@ -140,14 +138,13 @@ impl Import {
                 limiter.received_bytes(),
             ]
         };
-        let (mut last_totals, mut last_sampled_at, mut smoothed_rates) =
-            (version_and_byte_totals(), Instant::now(), None::<[f64; 2]>);
+        let mut last_totals = version_and_byte_totals();
+        let mut last_sampled_at = Instant::now();
+        let mut smoothed_rates = None::<[f64; 2]>;
         loop {
             sleep(CHECKPOINT_INTERVAL).await;
-            let (new_totals, elapsed_seconds) = (
-                version_and_byte_totals(),
-                last_sampled_at.elapsed().as_secs_f64(),
-            );
+            let new_totals = version_and_byte_totals();
+            let elapsed_seconds = last_sampled_at.elapsed().as_secs_f64();
             let new_rates = [0, 1].map(|index| {
                 let interval_rate =
                     (new_totals[index] - last_totals[index]) as f64 / elapsed_seconds;
@@ -226,14 +223,12 @@ impl Import {
                 );
                 entries.sort_by(|a, b| a.0.cmp(&b.0));
                 for (key, entry) in entries {
-                    let (import, limiter, permit) = (
-                        Self {
-                            role: Role::BackgroundJob,
-                            ..self.clone()
-                        },
-                        limiter.clone(),
-                        concurrency_permits.clone().acquire_owned().await,
-                    );
+                    let import = Self {
+                        role: Role::BackgroundJob,
+                        ..self.clone()
+                    };
+                    let limiter = limiter.clone();
+                    let permit = concurrency_permits.clone().acquire_owned().await;
                     let task = tokio::spawn(async move {
                         let _permit = permit;
                         match entry {

@@ -237,7 +237,8 @@ impl Import {
             max_keys: request.limit.saturating_add(1),
             ..ListQuery::default()
         };
-        let (mut scan, limit) = (SourceScan::new(self, query), request.limit as usize);
+        let mut scan = SourceScan::new(self, query);
+        let limit = request.limit as usize;
         for page_count in 1..=EMPTY_SOURCE_PAGES_MAX {
             let mut page = scan.next_page().await?;
             if let Some((_, error)) = page.rejected_keys.pop() {

@@ -72,7 +72,8 @@ impl TransferLimiter {
     pub(super) async fn throttle(&self, bytes: usize) {
         if let Some(rate) = self.bytes_per_second {
             let wake_at = {
-                let (mut throttled_until, now) = (self.throttled_until.lock(), Instant::now());
+                let mut throttled_until = self.throttled_until.lock();
+                let now = Instant::now();
                 *throttled_until = throttled_until
                     .max(now.checked_sub(BURST_WINDOW).unwrap_or(now))
                     + Duration::from_secs_f64(bytes as f64 / rate.max(1) as f64);

@@ -99,10 +99,8 @@ impl Import {
         source_version: SourceVersion,
         requested_range: ReadRange,
     ) -> Result<OpenObject, ReadError> {
-        let (size, part_count) = (
-            source_version.size,
-            source_version.etag.and_then(|etag| etag.parts),
-        );
+        let size = source_version.size;
+        let part_count = source_version.etag.and_then(|etag| etag.parts);
         let (start, end) = requested_range
             .to_byte_range(size)
             .ok_or(ReadError::InvalidRange { size })?;
@@ -266,10 +264,8 @@ fn parse_content_range(text: &str) -> Option<(u64, u64)> {
         .split_once('/')?
         .0
         .split_once('-')?;
-    let (start, end) = (
-        first.parse().ok()?,
-        last.parse::<u64>().ok()?.checked_add(1)?,
-    );
+    let start = first.parse().ok()?;
+    let end = last.parse::<u64>().ok()?.checked_add(1)?;
     (start < end).then_some((start, end))
 }
 

@@ -212,8 +212,8 @@ pub async fn copy_settings(
     existing_settings: Option<&BucketSettings>,
     is_allowed: &(dyn Fn(&'static str) -> bool + Sync),
 ) -> Result<Vec<SettingOutcome>, RemoteError> {
-    let (is_existing_bucket, default_settings) =
-        (existing_settings.is_some(), BucketSettings::default());
+    let is_existing_bucket = existing_settings.is_some();
+    let default_settings = BucketSettings::default();
     let existing_settings = existing_settings.unwrap_or(&default_settings);
     let check_permission = |setting: &SettingSpec| match action_to_change(setting) {
         action if is_existing_bucket && !is_allowed(action) => Err(RemoteError::Configuration(

@@ -332,7 +332,8 @@ impl Import {
     }
 
     async fn count_imported_versions(&self) -> Result<u64, ImportError> {
-        let (mut count, mut resume_after) = (0, None);
+        let mut count = 0;
+        let mut resume_after = None;
         loop {
             let request = ListVersionsRequest {
                 bucket: self.bucket.id,

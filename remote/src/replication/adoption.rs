@@ -46,7 +46,8 @@ pub(super) async fn is_replica(
     }
     // A mismatch so far proves nothing, because ETags differ under encryption and not every store
     // keeps checksums. Compare the data.
-    let (mut candidate_hasher, mut original_hasher) = (Md5::new(), Md5::new());
+    let mut candidate_hasher = Md5::new();
+    let mut original_hasher = Md5::new();
     let mut response = candidate_request(Method::GET).send().await?;
     while let Some(chunk) = response.next_chunk().await? {
         candidate_hasher.update(chunk);

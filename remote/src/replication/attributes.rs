@@ -91,7 +91,8 @@ pub(super) async fn update_replica_attributes(
             _ => {}
         }
     }
-    let (mode, date) = (retention_mode_name(mode), iso_date(until_ms));
+    let mode = retention_mode_name(mode);
+    let date = iso_date(until_ms);
     let xml = format!(
         "<Retention><Mode>{mode}</Mode><RetainUntilDate>{date}</RetainUntilDate></Retention>"
     );

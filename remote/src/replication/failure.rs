@@ -131,7 +131,8 @@ mod tests {
     #[test]
     fn only_errors_about_the_version_are_permanent() {
         let is_permanent = |status, code: &str| {
-            let (code, message) = (code.to_owned(), String::new());
+            let code = code.to_owned();
+            let message = String::new();
             let error = RemoteError::ErrorResponse {
                 status,
                 code,

@@ -99,7 +99,8 @@ impl QueueWorker {
         &mut self,
         queue_cursor: &mut Option<Vec<u8>>,
     ) -> Result<bool, MetadataError> {
-        let (metadata, bucket_id) = (self.shared_state.host.metadata().clone(), self.bucket_id);
+        let metadata = self.shared_state.host.metadata().clone();
+        let bucket_id = self.bucket_id;
         let config = metadata.config();
         let Some(replication_config) =
             ReplicationConfig::from_settings(&config.bucket_settings(bucket_id))
@@ -109,10 +110,8 @@ impl QueueWorker {
         // The bucket's existing versions are added to the queue by a scan. Finish that scan before
         // sending, so that each key's versions are sent oldest first.
         if !self.backlog.has_finished_scan(replication_config.scan_id()) {
-            let (scan, now_ms) = (
-                replication_config.existing_version_scan(),
-                tenfour_ops::now_ms(),
-            );
+            let scan = replication_config.existing_version_scan();
+            let now_ms = tenfour_ops::now_ms();
             // Only a resync overwrites the tags and locks of existing replicas. Clients may have
             // changed them at the destination.
             let change = if replication_config.is_resync()
@@ -280,8 +279,10 @@ impl QueueWorker {
         {
             return Some(destination_bucket.clone());
         }
-        let (shared_state, destination) = (&self.shared_state, &replication_config.destination);
-        let (key_manager, config) = (shared_state.host.keys(), shared_state.host.config());
+        let shared_state = &self.shared_state;
+        let destination = &replication_config.destination;
+        let key_manager = shared_state.host.keys();
+        let config = shared_state.host.config();
         match DestinationBucket::open(
             &shared_state.remote_clients,
             &key_manager,
@@ -318,14 +319,13 @@ impl QueueWorker {
         if error == self.backlog.error || self.error_reported_at.is_some_and(is_recent) {
             return Ok(());
         }
-        let (metadata, bucket_id) = (self.shared_state.host.metadata(), self.bucket_id);
+        let metadata = self.shared_state.host.metadata();
+        let bucket_id = self.bucket_id;
         if self.backlog.error.is_empty() {
             tracing::warn!(bucket_id = bucket_id.0, group = %self.group_id, %error, "failed to replicate a bucket to its destination; will retry");
         }
-        let (config_version, change) = (
-            metadata.config().version,
-            QueueChange::SetError(error.clone()),
-        );
+        let config_version = metadata.config().version;
+        let change = QueueChange::SetError(error.clone());
         if metadata
             .change_replication_queue(self.group_id, config_version, bucket_id, change)
             .await?

@@ -147,7 +147,8 @@ impl SourceBucket {
             .open_version(task, ReadRange::From(offset, Some(offset + size)))
             .await?;
         if let Some(encryption) = object.attributes.encryption.clone() {
-            let (key_manager, config) = (self.host().keys(), self.host().config());
+            let key_manager = self.host().keys();
+            let config = self.host().config();
             let data_key = key_manager
                 .unwrap_data_key(&config, &encryption, None)
                 .await;

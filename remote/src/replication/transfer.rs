@@ -64,7 +64,8 @@ impl VersionTransfer<'_> {
     pub(super) async fn replicate_and_record(&self) -> Result<(), ReplicationFailure> {
         let _permit = self.source.budget.transfer_permits.acquire().await;
         let _key_lock = KeyLock::try_acquire(self.source, &self.queued_task.task)?;
-        let (task, revision) = (&self.queued_task.task, self.queued_task.task.revision);
+        let task = &self.queued_task.task;
+        let revision = self.queued_task.task.revision;
         // Cancel the task if no replication rule covers the key any more. Otherwise the version
         // would reach a destination that was never meant to have it.
         //
@@ -94,7 +95,8 @@ impl VersionTransfer<'_> {
     /// Creates or updates the replica, and returns its version id. Returns `None` if the original
     /// is a delete marker that gets no replica at the destination.
     async fn replicate(&self) -> Result<Option<String>, ReplicationFailure> {
-        let (task, original) = (&self.queued_task.task, self.read_original_metadata().await?);
+        let task = &self.queued_task.task;
+        let original = self.read_original_metadata().await?;
         if self.destination_bucket.would_rename_key(self.key()) {
             return Err(ReplicationFailure::Permanent(
                 "the destination would store the version under a different key".to_owned(),
@@ -115,7 +117,8 @@ impl VersionTransfer<'_> {
             return Ok(known_replica_id);
         }
         Claim::check_available(self.source, task)?;
-        let (mut previous_destination_version_id, mut has_stray_null_version) = (None, false);
+        let mut previous_destination_version_id = None;
+        let mut has_stray_null_version = false;
         if !self.destination_bucket.keeps_version_identity() {
             let newest_version = self
                 .destination_bucket

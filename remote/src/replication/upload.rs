@@ -120,7 +120,8 @@ impl ReplicaUpload<'_> {
         upload_id: &str,
         parts: &[Part],
     ) -> Result<Option<String>, ReplicationFailure> {
-        let (mut part_uploads, mut offset) = (Vec::new(), 0);
+        let mut part_uploads = Vec::new();
+        let mut offset = 0;
         for part in parts {
             part_uploads.push(self.send_part(upload_id, part, offset).boxed());
             offset += part.size;
@@ -191,10 +192,8 @@ impl ReplicaUpload<'_> {
         };
         let etag = response.header("etag").unwrap_or_default();
         let checksum_element = checksum.map_or_else(String::new, |checksum| {
-            let (name, value) = (
-                checksum::name(checksum.kind).to_ascii_uppercase(),
-                BASE64.encode(&checksum.value),
-            );
+            let name = checksum::name(checksum.kind).to_ascii_uppercase();
+            let value = BASE64.encode(&checksum.value);
             format!("<Checksum{name}>{value}</Checksum{name}>")
         });
         let part_number = part.number;

@@ -44,7 +44,8 @@ pub fn encoded_bytes(item: &impl Serialize) -> usize {
 
 /// Splits items or results into groups that each fit in one message.
 pub fn split_into_messages<T: Serialize>(items: impl IntoIterator<Item = T>) -> Vec<Vec<T>> {
-    let (mut messages, mut message_bytes) = (Vec::<Vec<T>>::new(), 0_usize);
+    let mut messages = Vec::<Vec<T>>::new();
+    let mut message_bytes = 0_usize;
     for item in items {
         let item_bytes = encoded_bytes(&item);
         message_bytes = message_bytes.saturating_add(item_bytes);

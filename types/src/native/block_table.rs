@@ -65,7 +65,8 @@ impl BlockChecksumKind {
 }
 
 fn blake3_entry(seed: u64, block_index: usize, block: &[u8]) -> [u8; BLAKE3_ENTRY_BYTES] {
-    let (mut key, mut entry) = ([0; 32], [0; BLAKE3_ENTRY_BYTES]);
+    let mut key = [0; 32];
+    let mut entry = [0; BLAKE3_ENTRY_BYTES];
     key[..8].copy_from_slice(&seed.to_le_bytes());
     key[8..16].copy_from_slice(&(block_index as u64).to_le_bytes());
     entry.copy_from_slice(&blake3::keyed_hash(&key, block).as_bytes()[..BLAKE3_ENTRY_BYTES]);

@@ -210,7 +210,9 @@ pub fn parse_date_to_epoch_days(date: &str) -> Option<i64> {
         return None;
     }
     let parse_field = |range: std::ops::Range<usize>| date.get(range)?.parse::<i64>().ok();
-    let (year, month, day) = (parse_field(0..4)?, parse_field(4..6)?, parse_field(6..8)?);
+    let year = parse_field(0..4)?;
+    let month = parse_field(4..6)?;
+    let day = parse_field(6..8)?;
     if !(1..=12).contains(&month) || !(1..=31).contains(&day) {
         return None;
     }

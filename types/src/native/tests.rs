@@ -459,7 +459,8 @@ fn signing_key_matches_aws_example() {
 #[test]
 fn proofs_match_only_for_identical_inputs() {
     let credential_scope = ("alice", "20261128", "us-east-1");
-    let (client_greeting, gateway_greeting) = (Greeting::new([1; 32]), Greeting::new([2; 32]));
+    let client_greeting = Greeting::new([1; 32]);
+    let gateway_greeting = Greeting::new([2; 32]);
     let derive_secrets = |secret: &str,
                           client_greeting: &Greeting,
                           gateway_greeting: &Greeting,
@@ -564,10 +565,8 @@ fn login_is_bound_to_its_encrypted_connection() {
     let make_greeting = |can_encrypt| Greeting::new([1; 32]).with_encryption(can_encrypt);
     assert!(make_greeting(true).can_encrypt() && !make_greeting(false).can_encrypt());
     let compute_proof = |can_encrypt, channel_binding| {
-        let (signing_key, credential_scope) = (
-            SigningKey::derive_for_s3("secret", "20261224", "here"),
-            ("user", "20261224", "here"),
-        );
+        let signing_key = SigningKey::derive_for_s3("secret", "20261224", "here");
+        let credential_scope = ("user", "20261224", "here");
         let transport =
             TransportBinding::new("tcp", channel_binding, false, &make_greeting(can_encrypt))
                 .unwrap();

@@ -15,7 +15,8 @@ const OBJECT_MD5: [u8; 16] = 0x7167_6e07_0789_efdd_519f_8e30_b534_b34b_u128.to_b
 const OBJECT_CRC64: [u8; 8] = 0x4bb2_40fd_7722_0188_u64.to_be_bytes();
 
 fn greetings_and_secrets() -> (Greeting, Greeting, LoginSecrets) {
-    let (client_greeting, gateway_greeting) = (Greeting::new([3; 32]), Greeting::new([4; 32]));
+    let client_greeting = Greeting::new([3; 32]);
+    let gateway_greeting = Greeting::new([4; 32]);
     let signing_key = SigningKey::derive_for_s3(SECRET_KEY, CREDENTIAL_SCOPE.1, CREDENTIAL_SCOPE.2);
     (
         client_greeting,
@@ -80,7 +81,8 @@ fn sample_get_request() -> ToGateway {
 }
 
 fn request_message(request_id: u32, operation: Operation) -> ToGateway {
-    let (bucket, key) = ("bucket".to_owned(), "key".to_owned());
+    let bucket = "bucket".to_owned();
+    let key = "key".to_owned();
     ToGateway::Request {
         request_id,
         request: Request {
@@ -143,7 +145,9 @@ fn sign_frames(key: [u8; 32], messages: &[Vec<u8>]) -> Vec<Vec<u8>> {
 fn login_matches_documented_vectors() {
     let (client_greeting, gateway_greeting, secrets) = greetings_and_secrets();
     let (access_key, date, region) = CREDENTIAL_SCOPE;
-    let (access_key, date, region) = (access_key.to_owned(), date.to_owned(), region.to_owned());
+    let access_key = access_key.to_owned();
+    let date = date.to_owned();
+    let region = region.to_owned();
     let login = Login {
         access_key,
         date,
@@ -175,7 +179,8 @@ fn login_matches_documented_vectors() {
 #[test]
 fn encrypted_login_matches_documented_vectors() {
     let make_greeting = |nonce_byte| Greeting::new([nonce_byte; 32]).with_encryption(true);
-    let (client_greeting, gateway_greeting) = (make_greeting(3), make_greeting(4));
+    let client_greeting = make_greeting(3);
+    let gateway_greeting = make_greeting(4);
     let binding_hex = documented_vector_hex("binding");
     let channel_binding =
         std::array::from_fn(|i| u8::from_str_radix(&binding_hex[2 * i..2 * i + 2], 16).unwrap());
@@ -198,10 +203,8 @@ fn encrypted_login_matches_documented_vectors() {
 #[test]
 fn messages_and_frames_match_documented_vectors() {
     let session_keys = greetings_and_secrets().2.session_keys();
-    let (put_bytes, get_bytes) = (
-        sample_put_request().to_bytes(),
-        sample_get_request().to_bytes(),
-    );
+    let put_bytes = sample_put_request().to_bytes();
+    let get_bytes = sample_get_request().to_bytes();
     let client_frames = sign_frames(
         session_keys.to_gateway,
         &[put_bytes.clone(), get_bytes.clone()],

@@ -110,10 +110,8 @@ impl ConnectResponse {
                 "'200:' followed by a queue pair",
             ))?
             .parse()?;
-        let (session_id, psn) = (
-            headers.required_header(SESSION)?.parse()?,
-            headers.required_header(PSN)?.parse()?,
-        );
+        let session_id = headers.required_header(SESSION)?.parse()?;
+        let psn = headers.required_header(PSN)?.parse()?;
         Ok(Self {
             session: session_id,
             queue_pair,

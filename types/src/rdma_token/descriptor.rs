@@ -100,8 +100,9 @@ impl FromStr for DcDescriptor {
             }
         };
         let to_u32 = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
-        let (bytes, key, dc_target_number) =
-            (to_u32(bytes), to_u32(remote_key), to_u32(dc_target_number));
+        let bytes = to_u32(bytes);
+        let key = to_u32(remote_key);
+        let dc_target_number = to_u32(dc_target_number);
         let lid = u16::try_from(lid).unwrap_or(u16::MAX);
         Ok(Self {
             address,

@@ -69,7 +69,8 @@ impl OverviewCache {
         {
             return entry.result.clone();
         }
-        let (metadata_client, started_at) = (metadata.clone(), Instant::now());
+        let metadata_client = metadata.clone();
+        let started_at = Instant::now();
         // Collecting the overview includes computing how much data is waiting to move between
         // disks. That is slow in large clusters, so run it on a blocking thread.
         let task = spawn_blocking(move || {

@@ -89,7 +89,8 @@ impl CommandLimiter {
             ApiError::new("SlowDown", 503, message)
         })?;
         let (sender, receiver) = mpsc::channel(BUFFERED_EVENTS_MAX);
-        let (event_sender, request_context) = (sender.clone(), request_context.clone());
+        let event_sender = sender.clone();
+        let request_context = request_context.clone();
         // Commands can be CPU-intensive in large clusters, so keep them off the async workers.
         spawn_blocking(move || {
             let _slot = permit;

@@ -101,7 +101,8 @@ pub struct MetricsHistory(Arc<Mutex<[VecDeque<Sample>; PERIODS_S.len()]>>);
 impl MetricsHistory {
     /// Takes samples until the future is dropped.
     pub async fn run_sampler(&self, metadata: &Metadata, request_counters: &RequestCounters) {
-        let (started_at, mut used_and_total_bytes) = (Instant::now(), None);
+        let started_at = Instant::now();
+        let mut used_and_total_bytes = None;
         for sample_number in 0.. {
             // Just after startup, query capacity for every sample, because some nodes have not
             // reported their capacity yet.
@@ -231,7 +232,8 @@ mod tests {
         ] {
             let mut latency_histogram = HistogramSnapshot::default();
             latency_histogram.counts[0] = 3;
-            let (operation, status) = (operation.name(), "4xx".to_owned());
+            let operation = operation.name();
+            let status = "4xx".to_owned();
             metrics.flows.push(RequestTraffic {
                 operation: operation.clone(),
                 sent: 7,

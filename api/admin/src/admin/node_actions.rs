@@ -36,7 +36,8 @@ pub async fn run_node_action(
     action: NodeAction,
     options: &NodeActionOptions,
 ) -> Result<String, AdminError> {
-    let (metadata, options) = (metadata.clone(), *options);
+    let metadata = metadata.clone();
+    let options = *options;
     // The action computes how much data will have to move between disks. That is slow in large
     // clusters, so run it on a blocking thread.
     let task = spawn_blocking(move || {

@@ -238,7 +238,8 @@ mod tests {
         let buckets: Vec<Bucket> = (0..9000).map(make_bucket).collect();
         let visible_ids = [2500, 2501, 2502, 8999];
         let is_visible = |bucket: &Bucket| visible_ids.contains(&bucket.id.0);
-        let (mut listed_buckets, mut next_cursor) = (Vec::new(), Some(PageCursor::default()));
+        let mut listed_buckets = Vec::new();
+        let mut next_cursor = Some(PageCursor::default());
         while let Some(cursor) = next_cursor {
             let start_after = cursor.last_visible_bucket.clone();
             assert_eq!(PageCursor::parse(&cursor.to_token()), Some(cursor.clone()));

@@ -141,8 +141,8 @@ impl SignInHandler {
                 .await?;
             // The URL carries the provider's name, but not the role to assume. Anyone can craft
             // such a URL, so the page must take the role from the provider's configuration.
-            let (encoded_token, encoded_provider_name) =
-                (percent_encode(&id_token), percent_encode(&provider.name));
+            let encoded_token = percent_encode(&id_token);
+            let encoded_provider_name = percent_encode(&provider.name);
             Ok(format!(
                 "{PAGES_PREFIX}#id_token={encoded_token}&provider={encoded_provider_name}"
             ))

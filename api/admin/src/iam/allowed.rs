@@ -43,10 +43,8 @@ pub fn allowed_actions(call: &Call, caller_identity: &Identity, config: &Config)
         ResourceKind::Group,
         ResourceKind::Role,
     ] {
-        let (resource_arn, condition_keys) = (
-            ctx.resource_arn(resource_kind),
-            ctx.build_condition_keys(resource_kind),
-        );
+        let resource_arn = ctx.resource_arn(resource_kind);
+        let condition_keys = ctx.build_condition_keys(resource_kind);
         let operations = OPERATIONS
             .iter()
             .filter(|(_, operation_resource_kind, _)| *operation_resource_kind == resource_kind);

@@ -80,10 +80,8 @@ pub(super) fn remove_user_from_group(ctx: &CallContext<'_>) -> ChangeResult {
 }
 
 fn set_membership(ctx: &CallContext<'_>, is_member: bool) -> ChangeResult {
-    let (user_name, group_name) = (
-        ctx.required_parameter("UserName")?,
-        ctx.required_parameter("GroupName")?,
-    );
+    let user_name = ctx.required_parameter("UserName")?;
+    let group_name = ctx.required_parameter("GroupName")?;
     Ok((
         ctx.directory
             .set_group_membership(user_name, group_name, is_member)?,

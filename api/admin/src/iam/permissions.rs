@@ -21,10 +21,8 @@ fn policy_holder<'a>(ctx: &CallContext<'a>) -> Result<PolicyHolder<'a>, ApiError
 }
 
 pub(super) fn put(ctx: &CallContext<'_>) -> ChangeResult {
-    let (policy_name, document) = (
-        ctx.required_parameter("PolicyName")?,
-        ctx.required_parameter("PolicyDocument")?,
-    );
+    let policy_name = ctx.required_parameter("PolicyName")?;
+    let document = ctx.required_parameter("PolicyDocument")?;
     Ok((
         ctx.directory
             .put_inline_policy(policy_holder(ctx)?, policy_name, document)?,
@@ -33,7 +31,8 @@ pub(super) fn put(ctx: &CallContext<'_>) -> ChangeResult {
 }
 
 pub(super) fn get_inline_policy(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let (holder, policy_name) = (policy_holder(ctx)?, ctx.required_parameter("PolicyName")?);
+    let holder = policy_holder(ctx)?;
+    let policy_name = ctx.required_parameter("PolicyName")?;
     let document = ctx.directory.inline_policy(holder, policy_name)?;
     let (element_name, holder_name) = match holder {
         PolicyHolder::User(user_name) => ("UserName", user_name),

@@ -14,10 +14,8 @@ fn requested_policy<'a>(ctx: &CallContext<'a>) -> Result<&'a ManagedPolicy, ApiE
 }
 
 pub(super) fn create(ctx: &CallContext<'_>) -> ChangeResult {
-    let (document, description) = (
-        ctx.required_parameter("PolicyDocument")?,
-        ctx.optional_parameter("Description"),
-    );
+    let document = ctx.required_parameter("PolicyDocument")?;
+    let description = ctx.optional_parameter("Description");
     let spec = ctx.entity_spec("PolicyName")?;
     let (changes, policy) =
         ctx.directory
@@ -78,10 +76,8 @@ fn parse_version_number(ctx: &CallContext<'_>) -> Result<u32, ApiError> {
 }
 
 pub(super) fn create_version(ctx: &CallContext<'_>) -> ChangeResult {
-    let (arn, document) = (
-        ctx.required_parameter("PolicyArn")?,
-        ctx.required_parameter("PolicyDocument")?,
-    );
+    let arn = ctx.required_parameter("PolicyArn")?;
+    let document = ctx.required_parameter("PolicyDocument")?;
     let is_default = ctx.optional_parameter("SetAsDefault") == Some("true");
     let (changes, version_number) = ctx.directory.add_policy_version(
         arn,
@@ -100,7 +96,8 @@ pub(super) fn create_version(ctx: &CallContext<'_>) -> ChangeResult {
 }
 
 pub(super) fn get_version(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let (policy, version_number) = (requested_policy(ctx)?, parse_version_number(ctx)?);
+    let policy = requested_policy(ctx)?;
+    let version_number = parse_version_number(ctx)?;
     let version = policy
         .versions
         .get(&version_number)
@@ -177,7 +174,8 @@ pub(super) fn list_tags(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
 
 /// Lists the users, groups and roles that use a policy.
 pub(super) fn list_entities_for_policy(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let (directory, arn) = (ctx.directory, requested_policy(ctx)?.arn());
+    let directory = ctx.directory;
+    let arn = requested_policy(ctx)?.arn();
     let usage_filter = ctx.optional_parameter("PolicyUsageFilter");
     let is_requested = |entity_type: &str| {
         ctx.optional_parameter("EntityFilter")
@@ -185,7 +183,8 @@ pub(super) fn list_entities_for_policy(ctx: &CallContext<'_>) -> Result<Xml, Api
     };
     let uses_policy = |attached_arns: &std::collections::BTreeSet<String>,
                        boundary_arn: Option<&String>| {
-        let (is_attached, is_boundary) = (attached_arns.contains(&arn), boundary_arn == Some(&arn));
+        let is_attached = attached_arns.contains(&arn);
+        let is_boundary = boundary_arn == Some(&arn);
         match usage_filter {
             Some("PermissionsBoundary") => is_boundary,
             Some(_) => is_attached,

@@ -88,10 +88,8 @@ pub(super) fn update(ctx: &CallContext<'_>) -> ChangeResult {
 }
 
 pub(super) fn update_description(ctx: &CallContext<'_>) -> ChangeResult {
-    let (role_name, description) = (
-        ctx.required_parameter("RoleName")?,
-        ctx.call.parameters.get_allowing_empty("Description"),
-    );
+    let role_name = ctx.required_parameter("RoleName")?;
+    let description = ctx.call.parameters.get_allowing_empty("Description");
     let mut role = ctx.directory.role(role_name)?.clone();
     let role_update = RoleUpdate {
         description,

@@ -278,10 +278,8 @@ impl<'a> CallContext<'a> {
             }
             _ => return None,
         };
-        let (path, name) = (
-            self.optional_parameter("NewPath").unwrap_or(path),
-            self.optional_parameter(new_name_parameter).unwrap_or(name),
-        );
+        let path = self.optional_parameter("NewPath").unwrap_or(path);
+        let name = self.optional_parameter(new_name_parameter).unwrap_or(name);
         Some(format!(
             "arn:aws:iam::{ACCOUNT_ID}:{resource_type}{path}{name}"
         ))

@@ -201,11 +201,9 @@ impl AssumeRoleAttempt<'_> {
                 requested_source_identity.clone(),
             ));
         }
-        let (role_name, role_id, session_name) = (
-            role.entity.name.clone(),
-            role.entity.id.clone(),
-            session_request.session_name.to_owned(),
-        );
+        let role_name = role.entity.name.clone();
+        let role_id = role.entity.id.clone();
+        let session_name = session_request.session_name.to_owned();
         let assumed_role_arn =
             format!("arn:aws:sts::{ACCOUNT_ID}:assumed-role/{role_name}/{session_name}");
         let assumed_role_id = format!("{role_id}:{session_name}");
@@ -272,10 +270,8 @@ impl AssumeRoleAttempt<'_> {
             session_policies,
             ..
         } = self.caller_identity;
-        let (caller_policies, permissions_boundary) = (
-            identity_policies.as_slice(),
-            permissions_boundary.as_deref(),
-        );
+        let caller_policies = identity_policies.as_slice();
+        let permissions_boundary = permissions_boundary.as_deref();
         let applicable_policies = ApplicablePolicies {
             identity_policies: caller_policies,
             permissions_boundary,
@@ -318,7 +314,8 @@ impl AssumeRoleAttempt<'_> {
 
     fn record_decision(&self, action: &str, role_arn: &str, decision: Decision) {
         let principal_arn = self.caller_identity.principal.arn.clone();
-        let (action, resource_arn) = (action.to_owned(), role_arn.to_owned());
+        let action = action.to_owned();
+        let resource_arn = role_arn.to_owned();
         self.call.request_context.record_verdict(Verdict {
             principal_arn,
             action,

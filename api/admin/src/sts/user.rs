@@ -97,18 +97,15 @@ pub async fn get_federation_token(api: &ApiHandler, call: &Call) -> Result<Xml, 
     let federated_user_name = params::parse_name_parameter(&call.parameters, "Name", 2..=32)?;
     let tags = SessionTags::from_parameters(&call.parameters)?;
     let (config, keyring) = issue::ensure_session_keyring(api.backend()).await?;
-    let (federated_user_arn, federated_user_id) = (
-        format!("arn:aws:sts::{ACCOUNT_ID}:federated-user/{federated_user_name}"),
-        format!("{ACCOUNT_ID}:{federated_user_name}"),
-    );
+    let federated_user_arn =
+        format!("arn:aws:sts::{ACCOUNT_ID}:federated-user/{federated_user_name}");
+    let federated_user_id = format!("{ACCOUNT_ID}:{federated_user_name}");
     let identity = requester.identity(&config).map_err(OpError::from)?;
     let mut condition_keys =
         caller::condition_keys(call, &iam_directory(&config), &identity.principal);
     tags.add_request_condition_keys(&mut condition_keys);
-    let (session_policies, mut session_condition_keys) = (
-        requested_session_policies(&config, &call.parameters)?,
-        tags.new_session_condition_keys(&[])?,
-    );
+    let session_policies = requested_session_policies(&config, &call.parameters)?;
+    let mut session_condition_keys = tags.new_session_condition_keys(&[])?;
     if let Err(denial_error) = caller::authorize_and_record(
         call,
         &identity,

@@ -57,7 +57,8 @@ pub async fn assume_with_web_identity(api: &ApiHandler, call: &Call) -> Result<X
 
     (session_request.tags, session_request.source_identity) =
         parse_tags_and_source_identity(&claims)?;
-    let (provider_name, provider_arn) = (trusted_provider.name.as_str(), trusted_provider.arn());
+    let provider_name = trusted_provider.name.as_str();
+    let provider_arn = trusted_provider.arn();
     let subject = claim_strings(claims.get("sub")).concat();
     let claim_condition_keys = claims_to_condition_keys(provider_name, &claims);
     let mut all_condition_keys = call.condition_keys.clone();

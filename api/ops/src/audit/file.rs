@@ -190,7 +190,8 @@ mod tests {
     #[test]
     fn appending_continues_if_rotation_fails_or_path_is_symlink() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, real_path) = (dir.path().join("audit.log"), dir.path().join("real"));
+        let path = dir.path().join("audit.log");
+        let real_path = dir.path().join("real");
         let config = LogFileConfig {
             path: path.clone(),
             rotate_bytes: 4,

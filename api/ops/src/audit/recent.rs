@@ -160,7 +160,8 @@ impl OwnedAuditRecord {
             &verdict.resource_arn,
             FIELD_BYTES_MAX,
         );
-        let (owned_decision, reason) = (&mut owned_verdict.decision, &verdict.decision.reason);
+        let owned_decision = &mut owned_verdict.decision;
+        let reason = &verdict.decision.reason;
         owned_decision.is_allowed = verdict.decision.is_allowed;
         assign_truncated(&mut owned_decision.reason, reason, SHORT_FIELD_BYTES_MAX);
     }

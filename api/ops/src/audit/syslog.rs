@@ -107,7 +107,8 @@ impl SyslogSender {
     }
 
     fn format_message(&self, line: &str) -> String {
-        let (timestamp, pid) = (iso_date(now_ms()), std::process::id());
+        let timestamp = iso_date(now_ms());
+        let pid = std::process::id();
         format!(
             "<{SYSLOG_PRIORITY}>1 {timestamp} {} tenfour {pid} audit - {line}",
             self.local_hostname

@@ -134,7 +134,8 @@ mod tests {
     }
 
     async fn read_body(stream: &mut TcpStream) -> String {
-        let (mut request_text, mut buffer) = (String::new(), [0; 4096]);
+        let mut request_text = String::new();
+        let mut buffer = [0; 4096];
         loop {
             let len = stream.read(&mut buffer).await.unwrap();
             assert!(len > 0, "{request_text}");
@@ -161,7 +162,8 @@ mod tests {
         let (mut sink, received_bodies) = start_mock_webhook(Some(20)).await;
         let long_line = format!("\"{}\"\n", "x".repeat(30));
         let lines = ["1\n".repeat(20), long_line.clone(), "2\n".to_owned()].concat();
-        let (mut remaining_lines, mut rejected_lines) = (lines.as_bytes(), Vec::new());
+        let mut remaining_lines = lines.as_bytes();
+        let mut rejected_lines = Vec::new();
         while !remaining_lines.is_empty() {
             let consumed_bytes = match sink.send_batch(remaining_lines).await.unwrap() {
                 WriteOutcome::Written(byte_count) => byte_count,

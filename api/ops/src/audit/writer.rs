@@ -67,7 +67,8 @@ impl AuditSink {
     async fn write_leading_lines(&mut self, lines: &Bytes) -> Result<WriteOutcome, WriteError> {
         match self {
             Self::File(file) => {
-                let (file, lines) = (file.clone(), lines.clone());
+                let file = file.clone();
+                let lines = lines.clone();
                 let write_task = tokio::task::spawn_blocking(move || {
                     let write_result = file.lock().write(&lines);
                     write_result.map(|()| WriteOutcome::Written(lines.len()))

@@ -137,8 +137,8 @@ impl RequestCounters {
         request: &CompletedRequest<'_>,
         describe_request: impl FnOnce() -> SlowRequest,
     ) {
-        let (operation_index, transport_index) =
-            (request.operation as usize, request.transport as usize);
+        let operation_index = request.operation as usize;
+        let transport_index = request.transport as usize;
         let status_class_index = request.status.map_or(0, |status| {
             usize::from(status / 100).min(STATUS_CLASSES.len() - 1)
         });
@@ -197,15 +197,14 @@ impl RequestCounters {
         let mut metrics = RequestMetrics::default();
         for (index, histogram) in self.latency_histograms.iter().enumerate() {
             let histogram_snapshot = histogram.snapshot();
-            let (operation_and_status_index, transport_index) =
-                (index / TRANSPORT_NAMES.len(), index % TRANSPORT_NAMES.len());
+            let operation_and_status_index = index / TRANSPORT_NAMES.len();
+            let transport_index = index % TRANSPORT_NAMES.len();
             if histogram_snapshot.count() > 0 {
                 let operation =
                     MetricsOperation::ALL[operation_and_status_index / STATUS_CLASSES.len()].name();
-                let (status_class, transport) = (
-                    STATUS_CLASSES[operation_and_status_index % STATUS_CLASSES.len()].to_owned(),
-                    TRANSPORT_NAMES[transport_index].to_owned(),
-                );
+                let status_class =
+                    STATUS_CLASSES[operation_and_status_index % STATUS_CLASSES.len()].to_owned();
+                let transport = TRANSPORT_NAMES[transport_index].to_owned();
                 metrics.requests.push(RequestLatency {
                     operation,
                     status: status_class,
@@ -215,11 +214,9 @@ impl RequestCounters {
             }
         }
         for (index, traffic) in self.traffic.iter().enumerate() {
-            let (time_to_first_byte, bytes_received, bytes_sent) = (
-                traffic.time_to_first_byte.snapshot(),
-                load(&traffic.bytes_received),
-                load(&traffic.bytes_sent),
-            );
+            let time_to_first_byte = traffic.time_to_first_byte.snapshot();
+            let bytes_received = load(&traffic.bytes_received);
+            let bytes_sent = load(&traffic.bytes_sent);
             if time_to_first_byte.count() + bytes_received + bytes_sent > 0 {
                 let operation = MetricsOperation::ALL[index / TRANSPORT_NAMES.len()].name();
                 let transport = TRANSPORT_NAMES[index % TRANSPORT_NAMES.len()].to_owned();
@@ -239,11 +236,9 @@ impl RequestCounters {
             .collect();
         let counters_by_bucket = self.counters_by_bucket.snapshot();
         for (bucket_name, counters) in counters_by_bucket.iter() {
-            let (error_count, bytes_received, bytes_sent) = (
-                load(&counters.error_count),
-                load(&counters.bytes_received),
-                load(&counters.bytes_sent),
-            );
+            let error_count = load(&counters.error_count);
+            let bytes_received = load(&counters.bytes_received);
+            let bytes_sent = load(&counters.bytes_sent);
             let bucket_metrics = BucketMetrics {
                 times: counters.latency.snapshot(),
                 errors: error_count,

@@ -66,7 +66,8 @@ impl SlowRequestLog {
         duration: Duration,
         describe_request: impl FnOnce() -> SlowRequest,
     ) {
-        let (now_ms, duration_micros) = (now.as_millis() as u64, duration.as_micros() as u64);
+        let now_ms = now.as_millis() as u64;
+        let duration_micros = duration.as_micros() as u64;
         if duration_micros <= self.threshold_micros.load(Ordering::Relaxed)
             && now_ms < self.window_end_ms.load(Ordering::Relaxed)
         {
@@ -124,10 +125,8 @@ mod tests {
     fn slow_requests_expire_after_two_windows() {
         let log = SlowRequestLog::default();
         let record = |now_secs: u64, duration_ms: u64| {
-            let (now, duration) = (
-                Duration::from_secs(now_secs),
-                Duration::from_millis(duration_ms),
-            );
+            let now = Duration::from_secs(now_secs);
+            let duration = Duration::from_millis(duration_ms);
             let path = format!("/b/{}", "é".repeat(duration_ms as usize));
             log.record_at(now, duration, || SlowRequest {
                 seconds: duration.as_secs_f64(),

@@ -26,7 +26,8 @@ pub(super) async fn authorize_key_actions(
     encryption: &Encryption,
     kms_actions: &[&str],
 ) -> Result<(), OpError> {
-    let (key_manager, requester) = (backend.keys(), access_request.requester());
+    let key_manager = backend.keys();
+    let requester = access_request.requester();
     let check_with_config = |config: &Config| {
         check_key_permissions(&key_manager, requester, config, encryption, kms_actions)
     };

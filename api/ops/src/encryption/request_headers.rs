@@ -76,11 +76,9 @@ pub fn parse_for_write<T: AsRef<str>>(
     is_connection_secure: bool,
 ) -> Result<Option<EncryptionRequest>, Rejection> {
     let header_value = |name: &str| get_header(name).map(|value| value.as_ref().to_owned());
-    let (sse_method, key_id, context_base64) = (
-        header_value(SSE_METHOD_HEADER),
-        header_value(KMS_KEY_ID_HEADER),
-        header_value(ENCRYPTION_CONTEXT_HEADER),
-    );
+    let sse_method = header_value(SSE_METHOD_HEADER);
+    let key_id = header_value(KMS_KEY_ID_HEADER);
+    let context_base64 = header_value(ENCRYPTION_CONTEXT_HEADER);
     if let Some(customer_key) =
         parse_customer_key(header_value, SSE_C_HEADERS, is_connection_secure)?
     {
@@ -128,11 +126,9 @@ pub fn parse_customer_key<T: AsRef<str>>(
     header_names: CustomerKeyHeaderNames,
     is_connection_secure: bool,
 ) -> Result<Option<CustomerKey>, Rejection> {
-    let (algorithm, key_base64, provided_md5) = (
-        get_header(header_names.algorithm),
-        get_header(header_names.key),
-        get_header(header_names.md5),
-    );
+    let algorithm = get_header(header_names.algorithm);
+    let key_base64 = get_header(header_names.key);
+    let provided_md5 = get_header(header_names.md5);
     if algorithm.is_none() && key_base64.is_none() && provided_md5.is_none() {
         return Ok(None);
     }
@@ -312,11 +308,9 @@ mod tests {
             "InvalidArgument",
             "longer",
         );
-        let (algorithm_header, key_header, md5_header) = (
-            (SSE_C_HEADERS.algorithm, ALGORITHM_AES256),
-            (SSE_C_HEADERS.key, ZERO_KEY_BASE64),
-            (SSE_C_HEADERS.md5, ZERO_KEY_MD5),
-        );
+        let algorithm_header = (SSE_C_HEADERS.algorithm, ALGORITHM_AES256);
+        let key_header = (SSE_C_HEADERS.key, ZERO_KEY_BASE64);
+        let md5_header = (SSE_C_HEADERS.md5, ZERO_KEY_MD5);
         assert_rejected(
             &[
                 algorithm_header,

@@ -159,7 +159,8 @@ mod tests {
     #[test]
     fn write_is_rejected_if_bucket_default_changes() {
         let mut config = Config::default();
-        let (no_default, sse_s3_default) = (None, Some(DefaultEncryptionRule::default()));
+        let no_default = None;
+        let sse_s3_default = Some(DefaultEncryptionRule::default());
         let guard = EncryptionGuard::new(&AllowAll, Some(&no_default), None);
         assert!(guard.check(&config).is_ok() && !guard.has_encryption_changed());
         let documents = [(
@@ -197,7 +198,9 @@ mod tests {
             requester,
             kms_actions: WRITE_ACTIONS,
         };
-        let (kind, data_key, key_id) = (EncryptionKind::Kms, vec![1], "a".to_owned());
+        let kind = EncryptionKind::Kms;
+        let data_key = vec![1];
+        let key_id = "a".to_owned();
         let encryption = Encryption {
             kind,
             data_key,

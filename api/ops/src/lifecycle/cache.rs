@@ -70,7 +70,8 @@ mod tests {
                 ..BucketSettings::default()
             })
         };
-        let (cache, bucket_id) = (LifecycleRulesCache::default(), BucketId(1));
+        let cache = LifecycleRulesCache::default();
+        let bucket_id = BucketId(1);
         let first_rules = cache
             .get_or_parse(bucket_id, &settings_with_rule_id("a"))
             .expect("rules");

@@ -263,7 +263,8 @@ mod tests {
             smaller_than,
             ..Filter::default()
         };
-        let (no_tags, two_tags) = (make_tags(&[]), make_tags(&["a", "b"]));
+        let no_tags = make_tags(&[]);
+        let two_tags = make_tags(&["a", "b"]);
         for (filter, object, expected) in [
             (
                 make_filter("", &[], None, None),

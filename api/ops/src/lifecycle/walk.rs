@@ -47,7 +47,8 @@ impl ExpiryScan {
         } else {
             None
         };
-        let (modified_ms, is_delete_marker) = (entry.modified_ms, entry.attributes.is_marker);
+        let modified_ms = entry.modified_ms;
+        let is_delete_marker = entry.attributes.is_marker;
         let object = LifecycleObject::new(&entry.key, entry.size, &entry.attributes, modified_ms);
         let is_due = |expiry: Option<super::Expiry<'_>>| {
             expiry.is_some_and(|expiry| expiry.expires_at_ms <= now_ms)
@@ -114,7 +115,8 @@ mod tests {
     fn parse_entries(versions_text: &str) -> Vec<VersionEntry> {
         let mut previous_key = String::new();
         let parse_entry = |entry_text: &str| {
-            let (is_marker, legal_hold) = (entry_text.ends_with('-'), entry_text.ends_with('!'));
+            let is_marker = entry_text.ends_with('-');
+            let legal_hold = entry_text.ends_with('!');
             let (key, time_text) = entry_text.trim_end_matches(['-', '!']).split_at(1);
             let modified_ms = time_text.parse().expect("a timestamp");
             VersionEntry {

@@ -160,7 +160,8 @@ impl AccessRequest {
     /// object `key`, or the bucket if `key` is `None`. This request's extra condition keys, object
     /// attributes and prerequisite are not kept.
     pub fn for_actions(&self, actions: &[&'static str], key: Option<&str>) -> Self {
-        let (actions, key) = (actions.to_vec(), key.map(str::to_owned));
+        let actions = actions.to_vec();
+        let key = key.map(str::to_owned);
         let resource_arn = self.build_resource_arn(key.as_deref());
         let main_action = actions.first().copied().unwrap_or_default();
         self.with_details(AccessDetails {

@@ -244,7 +244,8 @@ mod tests {
             exported_span_count: AtomicU64::new(0),
             dropped_span_count: AtomicU64::new(5),
         };
-        let (mut last_warning_at, mut warning_times) = (None, Vec::new());
+        let mut last_warning_at = None;
+        let mut warning_times = Vec::new();
         for _ in 0..2 {
             state.queued_spans.lock().push(Value::Null);
             state

@@ -179,7 +179,8 @@ mod tests {
         let message: Value =
             serde_json::from_slice(&encode_export_request("gateway-1", &encoded_spans)).unwrap();
         let spans = &message["resourceSpans"][0]["scopeSpans"][0]["spans"];
-        let (root_span, shard_span) = (&spans[0], &spans[1]);
+        let root_span = &spans[0];
+        let shard_span = &spans[1];
         assert_eq!(root_span["traceId"], "000000000000000000000000000000ab");
         assert_eq!(
             (&root_span["parentSpanId"], &root_span["kind"]),

@@ -30,12 +30,10 @@ impl TraceParent {
                 .then(|| u128::from_str_radix(field, 16).ok())
                 .flatten()
         };
-        let (version, trace_id, span_id, flags) = (
-            next_hex_field(2)?,
-            next_hex_field(32)?,
-            next_hex_field(16)?,
-            next_hex_field(2)?,
-        );
+        let version = next_hex_field(2)?;
+        let trace_id = next_hex_field(32)?;
+        let span_id = next_hex_field(16)?;
+        let flags = next_hex_field(2)?;
         let is_valid = version != 0xff
             && trace_id != 0
             && span_id != 0

@@ -52,8 +52,9 @@ impl SessionContext {
         let capacity_bytes = destination.map_or(0, |destination| u64::from(destination.bytes));
         let rejected_object_sizes = reject_overflowing_objects(&mut open_results, capacity_bytes);
 
-        let (mut open_results, mut item_index, mut destination_offset) =
-            (open_results.into_iter(), 0, 0);
+        let mut open_results = open_results.into_iter();
+        let mut item_index = 0;
+        let mut destination_offset = 0;
         while item_index < reads.len() {
             let prefetched_objects = batch::prefetch_next_window(backend, &mut open_results).await;
             let prefetched_bytes: u64 = prefetched_objects
@@ -129,7 +130,8 @@ impl SessionContext {
         };
         let (item_state, access) =
             self.start_item((batch_access_request, batch_state), 0, &template_request);
-        let (version_selector, headers) = (VersionSelector::None, Headers::default());
+        let version_selector = VersionSelector::None;
+        let headers = Headers::default();
         let access =
             access_request_for_operation(&access?, "GetObject", None, version_selector, &headers);
         let access = with_customer_key_conditions(access, batch_state.customer_key.as_ref());
@@ -178,7 +180,8 @@ impl SessionContext {
             }
             return Ok(Err(error.into()));
         }
-        let (range, part_count) = (object.range, object.part_count);
+        let range = object.range;
+        let part_count = object.part_count;
         let metadata = ObjectMetadata::from_open_object(object)
             .redact_for_requester(&read.access_request, &self.server.backend.config());
         Ok(Ok(Response::Read {

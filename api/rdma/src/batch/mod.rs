@@ -57,7 +57,8 @@ impl SessionContext {
     ) -> Result<Vec<T>, Rejection> {
         // All follow-up messages share one deadline, so that a client cannot keep a batch open by
         // sending its items slowly.
-        let (mut items, deadline) = (Vec::new(), self.follow_up_deadline());
+        let mut items = Vec::new();
+        let deadline = self.follow_up_deadline();
         while items.len() < item_count as usize {
             let follow_up = next_follow_up(batch_state, deadline).await?;
             items.extend(extract_items(follow_up).ok_or(SourceError::Truncated)?);

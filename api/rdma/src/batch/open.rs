@@ -33,7 +33,8 @@ impl SessionContext {
             let message = "A request to open object handles cannot specify a range: a handle covers the whole object.";
             return Err(Rejection::new("InvalidArgument", message));
         }
-        let (mut item_states, mut reads) = (Vec::new(), Vec::new());
+        let mut item_states = Vec::new();
+        let mut reads = Vec::new();
         for (item_index, item) in items.into_iter().enumerate() {
             let (item_state, read) =
                 self.prepare_open((batch_access_request, batch_state), item_index, item);
@@ -88,8 +89,9 @@ impl SessionContext {
         let (item_state, access_result) =
             self.start_item((batch_access_request, batch_state), item_index, &request);
         let read = access_result.and_then(|access| {
-            let (key, version_selector, headers) =
-                (&request.key, VersionSelector::None, Headers::default());
+            let key = &request.key;
+            let version_selector = VersionSelector::None;
+            let headers = Headers::default();
             let access = access_request_for_operation(
                 &access,
                 "GetObject",

@@ -52,7 +52,8 @@ impl SessionContext {
             .receive_bodies(total_bytes as usize, batch_state)
             .await?;
 
-        let (mut put_futures, mut offset) = (Vec::new(), 0);
+        let mut put_futures = Vec::new();
+        let mut offset = 0;
         for (item_index, item) in items.into_iter().enumerate() {
             let end = offset + item.content.size as usize;
             let body = bodies.slice(offset..end);

@@ -52,7 +52,8 @@ pub(super) async fn read_to_dc_target<F>(
 where
     F: Future<Output = Result<(), WriteToClientError>>,
 {
-    let (write_range, are_nodes_unreachable) = (&write_range, &AtomicBool::new(false));
+    let write_range = &write_range;
+    let are_nodes_unreachable = &AtomicBool::new(false);
     let transfer_stripe = |stripe: Box<dyn DirectStripe>| async move {
         let uses_nodes = !are_nodes_unreachable.load(Ordering::Relaxed);
         let to_destination = |chunk: &Chunk| {
@@ -69,7 +70,8 @@ where
         }
         for undelivered_indexes in undelivered_chunk_ranges(&digests) {
             let range = byte_range(&stripe.chunks()[undelivered_indexes]);
-            let (offset, range_len) = (range.start, range.end - range.start);
+            let offset = range.start;
+            let range_len = range.end - range.start;
             write_range(stripe.read_through_gateway(range), offset, range_len).await?;
         }
         Ok::<(), WriteToClientError>(())

@@ -322,10 +322,8 @@ impl TokenService {
         request: &Connect,
     ) -> Result<ConnectResponse, TransferError> {
         let open_device = self.get_or_open_device().await?;
-        let (user_connection, session_permit) = (
-            open_device.register_connection(owner)?,
-            self.sessions.acquire_permit()?,
-        );
+        let user_connection = open_device.register_connection(owner)?;
+        let session_permit = self.sessions.acquire_permit()?;
         let queue_pair = open_device
             .domain
             .create_queue_pair(PeerAccess::None, Some(&request.queue_pair.gid))?;
@@ -336,10 +334,8 @@ impl TokenService {
                 request.psn,
             )?)
             .await?;
-        let (local_address, allocator) = (
-            queue_pair.local_address(),
-            open_device.new_allocator(&user_connection),
-        );
+        let local_address = queue_pair.local_address();
+        let allocator = open_device.new_allocator(&user_connection);
         let session_id = self.sessions.add_connection(Connection::new(
             owner,
             queue_pair,
@@ -389,10 +385,8 @@ impl TokenService {
             return Err(TransferError::NotSupported(message.to_owned()));
         }
         let open_device = self.get_or_open_device().await?;
-        let (user_connection, session_permit) = (
-            open_device.register_connection(owner)?,
-            self.sessions.acquire_permit()?,
-        );
+        let user_connection = open_device.register_connection(owner)?;
+        let session_permit = self.sessions.acquire_permit()?;
         let dc_target = DcTarget {
             number: dc_target_number,
             key: self.config.dc_key,
@@ -477,7 +471,8 @@ impl TokenService {
                 address: client_memory.remote_address.address,
                 remote_key: client_memory.remote_address.key,
             };
-            let (queue_pair, allocator) = (connection.queue_pair(), connection.allocator());
+            let queue_pair = connection.queue_pair();
+            let allocator = connection.allocator();
             let write_range = |mut range_stream: Box<dyn BodyStream>, offset, range_len| async move {
                 let destination = client_memory
                     .remote_address

@@ -220,7 +220,8 @@ impl RdmaSessions {
     /// Removes expired and broken sessions. Returns whether any sessions remain.
     fn sweep(&self) -> bool {
         let now = Instant::now();
-        let (mut expired_connections, mut expired_transfers) = (Vec::new(), Vec::new());
+        let mut expired_connections = Vec::new();
+        let mut expired_transfers = Vec::new();
         let has_sessions = {
             let mut table = self.table.lock();
             expired_connections.extend(table.connections.extract_if(|_, connection| {

@@ -43,10 +43,8 @@ impl TokenService {
         if prepare_request.op == TransferDirection::Put && prepare_request.bytes > max_bytes {
             return Err(TransferError::TooLarge { max_bytes });
         }
-        let (user_connection, session_permit) = (
-            device.register_connection(owner)?,
-            self.sessions.acquire_permit()?,
-        );
+        let user_connection = device.register_connection(owner)?;
+        let session_permit = self.sessions.acquire_permit()?;
         let allocator = device.new_allocator(&user_connection);
         let peer_access = if prepare_request.op == TransferDirection::Put {
             PeerAccess::WriteOnly
@@ -56,7 +54,8 @@ impl TokenService {
         let queue_pair = device
             .domain
             .create_queue_pair(peer_access, Some(&prepare_request.queue_pair.gid))?;
-        let (local_address, mut staging_buffer) = (queue_pair.local_address(), None);
+        let local_address = queue_pair.local_address();
+        let mut staging_buffer = None;
         let mut token = queue_pair_token(&local_address);
         if prepare_request.op == TransferDirection::Put {
             let buffer_len = usize::try_from(prepare_request.bytes).unwrap_or(usize::MAX);

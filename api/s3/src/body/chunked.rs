@@ -204,7 +204,8 @@ impl AwsChunkedDecoder {
             let (name, value) = line
                 .split_once(':')
                 .ok_or(FramingError::Malformed("a trailer has no colon"))?;
-            let (name, value) = (name.trim().to_ascii_lowercase(), value.trim().to_owned());
+            let name = name.trim().to_ascii_lowercase();
+            let value = value.trim().to_owned();
             if name == "x-amz-trailer-signature" {
                 trailer_signature = Some(value);
             } else {
@@ -365,7 +366,8 @@ mod tests {
     #[test]
     fn signed_trailers_are_verified() {
         let secret = "secret";
-        let (date, scope) = ("20261123T000000Z", "20261123/r/s3/aws4_request");
+        let date = "20261123T000000Z";
+        let scope = "20261123/r/s3/aws4_request";
         let build_body = |should_tamper: bool| {
             let verifier = ChunkVerifier::new(secret, date, scope, "00");
             let sign = |text: String| hex::encode(verifier.key().sign(text.as_bytes()));

@@ -61,11 +61,9 @@ impl ChecksumAlgorithm {
 
 impl ExpectedDigests {
     pub fn from_headers(headers: &HeaderMap) -> Result<Self, Rejection> {
-        let (header_checksum, trailer_algorithm, sdk_algorithm) = (
-            parse_checksum_header(headers)?,
-            parse_trailer_header(headers)?,
-            parse_sdk_algorithm(headers)?,
-        );
+        let header_checksum = parse_checksum_header(headers)?;
+        let trailer_algorithm = parse_trailer_header(headers)?;
+        let sdk_algorithm = parse_sdk_algorithm(headers)?;
         if header_checksum.is_some() && trailer_algorithm.is_some() {
             return Err(multiple_checksums_error());
         }

@@ -94,7 +94,8 @@ mod tests {
         ] {
             let body = [&file[..], b"\r\n--x", tail.as_bytes()].concat();
             for frame_len in 1..=body.len() {
-                let (mut scanner, mut output) = (FormFileScanner::new(b"--x"), Vec::new());
+                let mut scanner = FormFileScanner::new(b"--x");
+                let mut output = Vec::new();
                 assert!(scanner.max_file_size(body.len() as u64) >= file.len() as u64);
                 for frame in body.chunks(frame_len) {
                     output.extend(scanner.push(frame));

@@ -112,7 +112,8 @@ impl RawBody {
                 Some(AwsChunkedDecoder::new(Some(verifier), *has_trailers))
             }
         };
-        let (size, sha256) = (self.payload_info.size, self.payload_info.sha256);
+        let size = self.payload_info.size;
+        let sha256 = self.payload_info.sha256;
         let mut source = BodySource::new(
             self.take()?,
             size,
@@ -475,7 +476,8 @@ mod tests {
     async fn read_all_and_finish<B: Body<Data = Bytes> + Unpin + Send>(
         mut source: BodySource<B>,
     ) -> Result<(Vec<u8>, BodySummary), SourceError> {
-        let (mut data, mut buffer) = (Vec::new(), [0; 4]);
+        let mut data = Vec::new();
+        let mut buffer = [0; 4];
         loop {
             match source.read(&mut buffer).await? {
                 0 => break,

@@ -83,10 +83,8 @@ impl CorsHandler {
             );
             return Err(bad_request_error(message));
         }
-        let (method, requested_header_names) = (
-            method.unwrap_or_default(),
-            parse_requested_header_names(&parts.headers)?,
-        );
+        let method = method.unwrap_or_default();
+        let requested_header_names = parse_requested_header_names(&parts.headers)?;
         let bucket_and_encoded_key = host::bucket_and_encoded_key(
             &parts.headers,
             &parts.uri,

@@ -71,8 +71,8 @@ pub async fn receive_fields(
     progress: &BodyProgress,
     peer: &UnauthenticatedPeer,
 ) -> Result<FormUpload, Rejection> {
-    let (mut received_bytes, mut slow_client_guard) =
-        (Vec::new(), SlowClientGuard::for_object_data());
+    let mut received_bytes = Vec::new();
+    let mut slow_client_guard = SlowClientGuard::for_object_data();
     for read_limit in [READ_AHEAD_BYTES, FIELDS_BYTES_MAX] {
         while received_bytes.len() < read_limit && !body.is_end_stream() {
             let frame = slow_client_guard
@@ -251,7 +251,8 @@ impl<'a> DispositionParameters<'a> {
 /// backslash is literal, because old browsers send `C:\a\b` unescaped. Current browsers use no
 /// backslash escapes, and send a quote as `%22`.
 fn parse_quoted(text: &str) -> Option<(String, &str)> {
-    let (mut value, mut rest) = (String::new(), text.chars());
+    let mut value = String::new();
+    let mut rest = text.chars();
     loop {
         match rest.next()? {
             '"' => return Some((value, rest.as_str())),

@@ -35,7 +35,8 @@ enum PolicyCondition {
 /// Checks a form's fields against its POST policy, if it has one. `bucket` is the bucket that the
 /// form was posted to. Returns the allowed range of file sizes in bytes.
 pub fn enforce_policy(fields: &FormFields, bucket: &str) -> Result<RangeInclusive<u64>, Rejection> {
-    let (mut min_bytes, mut max_bytes) = (0, PUT_BYTES_MAX);
+    let mut min_bytes = 0;
+    let mut max_bytes = PUT_BYTES_MAX;
     let Some(encoded_policy) = fields.get("policy") else {
         return Ok(min_bytes..=max_bytes);
     };
@@ -130,7 +131,8 @@ fn parse_policy(encoded_policy: &str) -> Result<(OffsetDateTime, Vec<PolicyCondi
 /// commas, and a backslash before `$`.
 fn to_strict_json(json: &[u8]) -> Vec<u8> {
     let mut strict_json = Vec::with_capacity(json.len());
-    let (mut in_string, mut rest) = (false, json);
+    let mut in_string = false;
+    let mut rest = json;
     while let [byte, tail @ ..] = rest {
         rest = tail;
         match (*byte, tail) {

@@ -47,10 +47,8 @@ pub async fn authenticate_form(
         let signature = STANDARD
             .decode(required_field(fields, "signature")?.trim())
             .unwrap_or_default();
-        let (access_key, policy) = (
-            required_field(fields, "AWSAccessKeyId")?.trim(),
-            required_field(fields, "policy")?,
-        );
+        let access_key = required_field(fields, "AWSAccessKeyId")?.trim();
+        let policy = required_field(fields, "policy")?;
         let secret_key = fetch_secret_key(secret_key_provider, access_key).await?;
         let hmac_key = hmac::Key::new(
             hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY,

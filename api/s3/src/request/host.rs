@@ -72,7 +72,8 @@ fn host_name(host: &str) -> Option<&str> {
 
 /// Returns the bucket name that precedes `domain` in `host`.
 fn bucket_from_host(domain: &str, host: &str) -> Option<String> {
-    let (domain, host) = (host_name(domain)?, host_name(host)?);
+    let domain = host_name(domain)?;
+    let host = host_name(host)?;
     let (bucket, rest) = host.split_at_checked(host.len().checked_sub(domain.len() + 1)?)?;
     let is_subdomain = rest
         .strip_prefix('.')

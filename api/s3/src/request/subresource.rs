@@ -125,7 +125,8 @@ fn names_resemble(name: &str, known_name: &str, allow_typos: bool) -> bool {
             .map(|byte| byte.to_ascii_lowercase())
             .collect()
     };
-    let (name, known_name) = (normalize_name(name), normalize_name(known_name));
+    let name = normalize_name(name);
+    let known_name = normalize_name(known_name);
     let max_edits = if allow_typos {
         1 + usize::from(known_name.len() >= 7)
     } else {

@@ -199,7 +199,8 @@ mod tests {
             legal_hold: true,
             ..Attributes::default()
         };
-        let (attributes, version_id) = (&attributes, Some(VersionId::new(1, 2)));
+        let attributes = &attributes;
+        let version_id = Some(VersionId::new(1, 2));
         let base_inputs = ObjectHeaderInputs {
             manifest: &manifest,
             attributes,

@@ -144,18 +144,16 @@ fn interleave_versions(xml: Bytes, is_marker_by_entry: &[bool]) -> Bytes {
     let Ok(text) = std::str::from_utf8(&xml) else {
         return xml;
     };
-    let (version_ranges, delete_marker_ranges) = (
-        element_ranges(text, "Version"),
-        element_ranges(text, "DeleteMarker"),
-    );
+    let version_ranges = element_ranges(text, "Version");
+    let delete_marker_ranges = element_ranges(text, "DeleteMarker");
     let mut all_ranges: Vec<Range<usize>> =
         [version_ranges.clone(), delete_marker_ranges.clone()].concat();
     all_ranges.sort_unstable_by_key(|range| range.start);
     let Some(first_entry_offset) = all_ranges.first().map(|range| range.start) else {
         return xml;
     };
-    let (mut version_ranges, mut delete_marker_ranges) =
-        (version_ranges.into_iter(), delete_marker_ranges.into_iter());
+    let mut version_ranges = version_ranges.into_iter();
+    let mut delete_marker_ranges = delete_marker_ranges.into_iter();
     let mut output = String::with_capacity(text.len());
     output.push_str(text.get(..first_entry_offset).unwrap_or_default());
     for is_delete_marker in is_marker_by_entry {
@@ -183,7 +181,8 @@ fn interleave_versions(xml: Bytes, is_marker_by_entry: &[bool]) -> Bytes {
 /// Returns the byte ranges of all elements called `element_name`. Such elements must not be nested
 /// in each other.
 fn element_ranges(text: &str, element_name: &str) -> Vec<Range<usize>> {
-    let (start_tag, end_tag) = (format!("<{element_name}>"), format!("</{element_name}>"));
+    let start_tag = format!("<{element_name}>");
+    let end_tag = format!("</{element_name}>");
     let end_offsets = text
         .match_indices(&end_tag)
         .map(|(offset, _)| offset + end_tag.len());

@@ -178,8 +178,8 @@ impl Server {
         _server_stopped_tx: oneshot::Sender<()>,
     ) {
         let limiter = ConnectionLimiter::new(self.config.max_connections);
-        let (mut regular_connections, mut late_connections) =
-            (ConnectionSet::new(true), ConnectionSet::new(false));
+        let mut regular_connections = ConnectionSet::new(true);
+        let mut late_connections = ConnectionSet::new(false);
         self.accept_until(&limiter, &mut regular_connections, shutdown_signal)
             .await;
         let shutdown_timeout = self.config.shutdown_timeout.scaled();
@@ -286,7 +286,8 @@ async fn run_connection(
     keep_alive: bool,
     mut stop_receiver: watch::Receiver<bool>,
 ) {
-    let (permit_for_service, peer_for_service) = (permit.clone(), peer.clone());
+    let permit_for_service = permit.clone();
+    let peer_for_service = peer.clone();
     let peer_address = peer.address;
     let response_extensions = header_case::header_case_extensions().await;
     let socket_control = socket.control();
@@ -296,11 +297,9 @@ async fn run_connection(
         request
             .extensions_mut()
             .insert(permit_for_service.user.clone());
-        let (handler, progress, active_request) = (
-            handler.clone(),
-            permit_for_service.new_body_progress(),
-            permit_for_service.start_request(),
-        );
+        let handler = handler.clone();
+        let progress = permit_for_service.new_body_progress();
+        let active_request = permit_for_service.start_request();
         let peer = peer_for_service.clone();
         Box::pin(async move {
             let (mut response, tracker) = handler.handle(request, &peer, progress).await?;

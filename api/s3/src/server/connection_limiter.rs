@@ -103,7 +103,8 @@ impl ConnectionLimiter {
                 break semaphore_permit;
             }
         };
-        let (limiter, eviction_signal) = (self.clone(), Arc::default());
+        let limiter = self.clone();
+        let eviction_signal = Arc::default();
         let permit = Arc::new(ConnectionPermit {
             limiter,
             user: self.active_requests.add_connection(),
@@ -242,11 +243,9 @@ mod tests {
     #[tokio::test]
     async fn longest_idle_connection_is_evicted_and_busy_ones_are_not() {
         let limiter = limiter_with_grace(3, Duration::ZERO);
-        let (first_permit, second_permit, third_permit) = (
-            limiter.acquire().await,
-            limiter.acquire().await,
-            limiter.acquire().await,
-        );
+        let first_permit = limiter.acquire().await;
+        let second_permit = limiter.acquire().await;
+        let third_permit = limiter.acquire().await;
         let active_request = first_permit.start_request();
         drop(second_permit.start_request());
         assert!(

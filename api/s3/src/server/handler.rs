@@ -190,11 +190,9 @@ impl RequestHandler {
         interval: Duration,
         shutdown_signal: impl Future<Output = ()>,
     ) {
-        let (backend, access_log_buffer, region) = (
-            &*self.backend,
-            &self.logs.access_log_buffer,
-            &self.request_rules.region,
-        );
+        let backend = &*self.backend;
+        let access_log_buffer = &self.logs.access_log_buffer;
+        let region = &self.request_rules.region;
         let stop_signal = Notify::new();
         let mut log_delivery = pin!(run_delivery_loop(
             backend,

@@ -149,7 +149,8 @@ impl RequestLogs {
         if access_log_writer.is_none() && !self.audit_log.is_enabled() {
             return None;
         }
-        let (headers, path) = (&parts.headers, parts.uri.path());
+        let headers = &parts.headers;
+        let path = parts.uri.path();
         let content_length = header_u64(headers, CONTENT_LENGTH.as_str());
         let request = LoggedRequest {
             method: parts.method.clone(),
@@ -271,14 +272,16 @@ impl RequestLogRecord {
     }
 
     fn write_access_log(&self, access_log_writer: &BucketLogWriter) {
-        let (request, response) = (&self.request, self.response.as_ref());
+        let request = &self.request;
+        let response = self.response.as_ref();
         let path = request.uri.path().trim_start_matches('/');
         let key = if request.has_bucket_in_host {
             path
         } else {
             path.split_once('/').map_or("", |(_, key)| key)
         };
-        let (method, query) = (request.method.as_str(), request.uri.query());
+        let method = request.method.as_str();
+        let query = request.uri.query();
         let authorization_verdict = self.request_context.first_verdict();
         let principal_arn = authorization_verdict
             .as_ref()

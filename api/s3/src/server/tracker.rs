@@ -197,7 +197,8 @@ impl RequestTracker {
 
 impl Drop for RequestTracker {
     fn drop(&mut self) {
-        let (response, elapsed) = (self.response.as_ref(), self.started_at.elapsed());
+        let response = self.response.as_ref();
+        let elapsed = self.started_at.elapsed();
         let completed_request = CompletedRequest {
             operation: self.operation,
             transport: response.map_or(RequestTransport::Http, |response| response.transport),

@@ -77,10 +77,8 @@ impl Operations {
         request: &S3Request<T>,
         header_names: CustomerKeyHeaderNames,
     ) -> S3Result<Option<CustomerKey>> {
-        let (headers, accepts_customer_keys) = (
-            canonical_headers(request),
-            self.may_accept_customer_keys(&request.extensions),
-        );
+        let headers = canonical_headers(request);
+        let accepts_customer_keys = self.may_accept_customer_keys(&request.extensions);
         request_headers::parse_customer_key(
             |name| joined_header_values(headers, name),
             header_names,

@@ -161,7 +161,8 @@ fn map_upload_error(
     file_source: &dyn ObjectSource,
     allowed_size_range: &RangeInclusive<u64>,
 ) -> Rejection {
-    let (min_bytes, max_bytes) = (allowed_size_range.start(), allowed_size_range.end());
+    let min_bytes = allowed_size_range.start();
+    let max_bytes = allowed_size_range.end();
     match error {
         WriteError::Source(SourceError::TooLong) => {
             let message = format!(
@@ -218,7 +219,8 @@ fn tagging_xml_to_header(tagging_xml: &str) -> Result<String, Rejection> {
 
 /// Converts form fields to the headers of the equivalent PUT.
 fn form_fields_to_headers(fields: &FormFields) -> Result<HeaderMap, Rejection> {
-    let (mut headers, mut ignored_field_headers) = (HeaderMap::new(), HeaderMap::new());
+    let mut headers = HeaderMap::new();
+    let mut ignored_field_headers = HeaderMap::new();
     for (name, value) in fields {
         let (name, value) = match name.as_str() {
             "acl" | "content-md5" | "tagging" if value.is_empty() => continue,

@@ -239,9 +239,7 @@ impl Operations {
 
 /// Formats the `x-amz-expiration` value, with the rule id percent-encoded as in S3.
 fn expiration_header_value(expiry: Expiry<'_>) -> Option<HeaderValue> {
-    let (date, rule_id) = (
-        http_date(expiry.expires_at_ms),
-        percent_encode(expiry.rule_id),
-    );
+    let date = http_date(expiry.expires_at_ms);
+    let rule_id = percent_encode(expiry.rule_id);
     HeaderValue::from_str(&format!("expiry-date=\"{date}\", rule-id=\"{rule_id}\"")).ok()
 }

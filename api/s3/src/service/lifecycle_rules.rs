@@ -447,8 +447,8 @@ fn rule_to_dto(rule: &Rule) -> LifecycleRule {
         key: Some(key.clone()),
         value: Some(value.clone()),
     });
-    let (object_size_greater_than, object_size_less_than) =
-        (size_to_dto(*larger_than), size_to_dto(*smaller_than));
+    let object_size_greater_than = size_to_dto(*larger_than);
+    let object_size_less_than = size_to_dto(*smaller_than);
     let (prefix, filter) = match form {
         FilterForm::Rule => (prefix, None),
         FilterForm::Single => {
@@ -596,8 +596,9 @@ mod tests {
         let too_many_rules: String = (0..1001)
             .map(|id| legacy_rule(&id.to_string(), &format!("{id:04}")))
             .collect();
-        let (malformed_xml_code, invalid_request_code, invalid_argument_code) =
-            ("MalformedXML", "InvalidRequest", "InvalidArgument");
+        let malformed_xml_code = "MalformedXML";
+        let invalid_request_code = "InvalidRequest";
+        let invalid_argument_code = "InvalidArgument";
         for (rules_xml, expected_code, expected_message_part) in [
             (too_many_rules, malformed_xml_code, "1000 rules"),
             (

@@ -68,10 +68,8 @@ impl Operations {
         {
             replica_identity.add_to_headers(&mut object_headers);
         }
-        let (key, precondition) = (
-            translate::parse_key(&request.input.key).map_err(to_s3_error)?,
-            parse_put_precondition(&request.input)?,
-        );
+        let key = translate::parse_key(&request.input.key).map_err(to_s3_error)?;
+        let precondition = parse_put_precondition(&request.input)?;
         let write_access_request = reading::with_precondition_permission(
             &*self.backend,
             &access_request,
@@ -183,8 +181,9 @@ impl Operations {
             )));
         }
         let bypass_governance = request.input.bypass_governance_retention == Some(true);
-        let (mut deleted_objects, mut failures, mut pending_deletions) =
-            (Vec::new(), Vec::new(), Vec::new());
+        let mut deleted_objects = Vec::new();
+        let mut failures = Vec::new();
+        let mut pending_deletions = Vec::new();
         for identifier in object_identifiers {
             match parse_delete_request(&identifier, bypass_governance) {
                 Ok(_)
@@ -563,7 +562,8 @@ fn to_deleted_object(
 
 fn to_delete_error(identifier: &ObjectIdentifier, error: Rejection) -> s3s::dto::Error {
     let key = identifier.key.as_str();
-    let (xml_safe_key, message) = (echo_if_valid_xml(key), error.message());
+    let xml_safe_key = echo_if_valid_xml(key);
+    let message = error.message();
     let message_with_key = || format!("{message} (key, URL-encoded: {})", percent_encode(key));
     s3s::dto::Error {
         message: Some(if xml_safe_key.is_some() {

@@ -375,7 +375,8 @@ impl RdmaControlRoute {
             }
             None => {
                 let encryption = WriteEncryption::new(&*self.backend, access_request, None).await?;
-                let (mut headers, precondition) = (Headers::default(), Precondition::None);
+                let mut headers = Headers::default();
+                let precondition = Precondition::None;
                 encryption.add_to_headers(&mut headers);
                 let destination = WriteDestination::Object {
                     key: transfer_object.key,

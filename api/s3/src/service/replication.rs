@@ -109,7 +109,8 @@ impl Operations {
                 "Versioning must be 'Enabled' on the bucket to apply a replication configuration",
             ));
         }
-        let (requester, destination_arn) = (access_request.requester(), destination.arn());
+        let requester = access_request.requester();
+        let destination_arn = destination.arn();
         if requester
             .authorize_key_or_remote_use(&cluster_config, USE_REMOTE_ACTION, &destination_arn)
             .is_err()
@@ -183,8 +184,9 @@ fn parse_configuration(
             )));
         }
     };
-    let (mut seen_ids, mut seen_priorities, mut rules) =
-        (BTreeSet::new(), BTreeSet::new(), Vec::new());
+    let mut seen_ids = BTreeSet::new();
+    let mut seen_priorities = BTreeSet::new();
+    let mut rules = Vec::new();
     for rule_dto in &mut configuration.rules {
         let id = rule_dto.id.take().filter(|id| !id.is_empty());
         let id = id.unwrap_or_else(|| hex::encode(rand::random::<[u8; 16]>()));
@@ -325,7 +327,8 @@ fn parse_prefix_and_tags(
         )));
     }
     let to_pair = |tag: &dto::Tag| {
-        let (key, value) = (tag.key.clone(), tag.value.clone());
+        let key = tag.key.clone();
+        let value = tag.value.clone();
         (key.unwrap_or_default(), value.unwrap_or_default())
     };
     let tags: Vec<_> = tags.iter().map(to_pair).collect();
@@ -334,10 +337,8 @@ fn parse_prefix_and_tags(
 }
 
 fn reject_unsupported_options(rule_dto: &ReplicationRule) -> Result<(), Rejection> {
-    let (destination, criteria) = (
-        &rule_dto.destination,
-        rule_dto.source_selection_criteria.as_ref(),
-    );
+    let destination = &rule_dto.destination;
+    let criteria = rule_dto.source_selection_criteria.as_ref();
     if let Some(modifications) =
         criteria.and_then(|criteria| criteria.replica_modifications.as_ref())
         && parse_is_enabled(modifications.status.as_str())?

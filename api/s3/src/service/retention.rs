@@ -76,7 +76,8 @@ impl Operations {
         request: S3Request<GetObjectRetentionInput>,
     ) -> S3Result<S3Response<GetObjectRetentionOutput>> {
         let access_request = extract_access_request(&request, &request.input.bucket)?;
-        let (key, raw_version_id) = (&request.input.key, request.input.version_id.as_deref());
+        let key = &request.input.key;
+        let raw_version_id = request.input.version_id.as_deref();
         let retention = self
             .load_lock_attributes(&access_request, key, raw_version_id)
             .await?
@@ -100,10 +101,8 @@ impl Operations {
         let retention_result = parse_retention(input.retention.unwrap_or_default());
         let access_request = match &retention_result {
             Ok(Some(Retention { mode, until_ms })) => {
-                let (mode, retain_until) = (
-                    attributes::retention_mode_name(*mode),
-                    dates::iso_date(*until_ms),
-                );
+                let mode = attributes::retention_mode_name(*mode);
+                let retain_until = dates::iso_date(*until_ms);
                 access.with_condition_keys(condition_keys::from_headers(|name| match name {
                     attributes::LOCK_MODE_HEADER => Some(mode),
                     attributes::RETAIN_UNTIL_HEADER => Some(&*retain_until),
@@ -138,7 +137,8 @@ impl Operations {
         request: S3Request<GetObjectLegalHoldInput>,
     ) -> S3Result<S3Response<GetObjectLegalHoldOutput>> {
         let access_request = extract_access_request(&request, &request.input.bucket)?;
-        let (key, raw_version_id) = (&request.input.key, request.input.version_id.as_deref());
+        let key = &request.input.key;
+        let raw_version_id = request.input.version_id.as_deref();
         let version_attributes = self
             .load_lock_attributes(&access_request, key, raw_version_id)
             .await?;

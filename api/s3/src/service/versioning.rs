@@ -168,8 +168,9 @@ impl Operations {
         };
         let version_order =
             VersionOrder(page.entries.iter().filter_map(is_delete_marker).collect());
-        let (mut versions, mut delete_markers, mut common_prefixes) =
-            (Vec::new(), Vec::new(), Vec::new());
+        let mut versions = Vec::new();
+        let mut delete_markers = Vec::new();
+        let mut common_prefixes = Vec::new();
         for entry in page.entries {
             match entry {
                 VersionListEntry::Version(entry) if entry.attributes.is_marker => {

@@ -194,7 +194,8 @@ mod tests {
 
     #[test]
     fn only_flushed_data_is_guaranteed_to_survive_power_cut() {
-        let (mut lost_count, mut survived_count) = (0, 0);
+        let mut lost_count = 0;
+        let mut survived_count = 0;
         for seed in 0..64 {
             let mut content = FileContent::default();
             content.write(0, b"flushed");

@@ -267,7 +267,8 @@ impl World {
         epoll_file_id: usize,
         max_events: usize,
     ) -> Option<Vec<libc::epoll_event>> {
-        let (mut ready_events, mut fds_to_requeue) = (Vec::new(), Vec::new());
+        let mut ready_events = Vec::new();
+        let mut fds_to_requeue = Vec::new();
         while ready_events.len() < max_events {
             let epoll = self.epoll_set_mut(epoll_file_id)?;
             let Some(fd) = epoll.ready_fds.pop_front() else {
@@ -277,8 +278,9 @@ impl World {
                 continue;
             };
             interest.is_in_ready_list = false;
-            let (file_id, event_mask, user_data) =
-                (interest.file_id, interest.event_mask, interest.user_data);
+            let file_id = interest.file_id;
+            let event_mask = interest.event_mask;
+            let user_data = interest.user_data;
             let requested_event_mask = event_mask | (libc::EPOLLERR | libc::EPOLLHUP) as u32;
             let active_event_mask = self.ready_event_mask(file_id) & requested_event_mask;
             if active_event_mask != 0 {

@@ -447,10 +447,8 @@ fn statfs(world: &mut World, _: u64, out_address: usize) -> Result<usize, i32> {
     let mut buf: libc::statfs = user::zeroed();
     (buf.f_bsize, buf.f_frsize, buf.f_namelen) = (4096, 4096, NAME_BYTES_MAX as i64);
     let is_full = world.disks.faults.get(&world.current_machine()) == Some(&disk::DiskFault::Full);
-    let (block_count, free_block_count) = (
-        CAPACITY_BYTES / 4096,
-        if is_full { 0 } else { CAPACITY_BYTES / 4096 },
-    );
+    let block_count = CAPACITY_BYTES / 4096;
+    let free_block_count = if is_full { 0 } else { CAPACITY_BYTES / 4096 };
     (buf.f_blocks, buf.f_bfree, buf.f_bavail) = (block_count, free_block_count, free_block_count);
     user::write_value(out_address, buf);
     Ok(0)
@@ -476,7 +474,8 @@ fn getdents(fd: i32, out_address: usize, buffer_len: usize) -> SyscallResult {
         else {
             return Err(libc::ENOTDIR);
         };
-        let (mut filled_bytes, mut next_index) = (0, *position);
+        let mut filled_bytes = 0;
+        let mut next_index = *position;
         let mut dirents = Vec::new();
         for (name, inode_number) in dir_entries.iter().skip(next_index as usize) {
             let record_len = (DIRENT_HEADER_BYTES + name.len() + 1).next_multiple_of(8);
@@ -551,10 +550,8 @@ fn rename(
     flags: u32,
 ) -> SyscallResult {
     to_syscall_result(borrow_world(|world| {
-        let (old_base_dir_inode, new_base_dir_inode) = (
-            inode_of_fd(world, old_dirfd_and_path.0)?,
-            inode_of_fd(world, new_dirfd_and_path.0)?,
-        );
+        let old_base_dir_inode = inode_of_fd(world, old_dirfd_and_path.0)?;
+        let new_base_dir_inode = inode_of_fd(world, new_dirfd_and_path.0)?;
         let old_path = world
             .disks
             .resolve_path(old_base_dir_inode, user::c_str(old_dirfd_and_path.1))?;

@@ -36,7 +36,8 @@ impl World {
         else {
             return;
         };
-        let (local_machine, peer_machine) = (stream.machine, stream.peer_machine);
+        let local_machine = stream.machine;
+        let peer_machine = stream.peer_machine;
         let local_endpoint = (local_machine, stream.local_address.1);
         let remote_endpoint = (peer_machine, stream.remote_address.1);
         if self.network.is_blocked(local_endpoint, remote_endpoint)

@@ -31,8 +31,8 @@ pub fn handle_socket_syscall(
         libc::SYS_socketpair => {
             let is_blocking = arg1 as i32 & libc::SOCK_NONBLOCK == 0;
             let fds = borrow_world(|world| {
-                let (machine, (first_file_id, second_file_id)) =
-                    (world.current_machine(), world.create_socket_pair());
+                let machine = world.current_machine();
+                let (first_file_id, second_file_id) = world.create_socket_pair();
                 [first_file_id, second_file_id]
                     .map(|file_id| world.descriptors.assign_fd(file_id, machine, is_blocking))
             });
@@ -200,7 +200,8 @@ fn send(fd: i32, iovecs: &[(usize, usize)]) -> SyscallResult {
 /// Appends a simulated process's stdout or stderr output to the simulation's trace log.
 fn append_output_to_trace(iovecs: &[(usize, usize)]) -> SyscallResult {
     borrow_world(|world| {
-        let (now_ns, machine) = (world.now_ns, world.current_machine());
+        let now_ns = world.now_ns;
+        let machine = world.current_machine();
         for (address, length) in iovecs {
             let text = String::from_utf8_lossy(user::bytes(*address, *length));
             for line in text.lines() {

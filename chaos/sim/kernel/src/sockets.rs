@@ -258,7 +258,8 @@ impl World {
                 } as isize
             };
         }
-        let (unread_bytes, peer_id) = (receiver.unread_bytes(), receiver.peer_id);
+        let unread_bytes = receiver.unread_bytes();
+        let peer_id = receiver.peer_id;
         if unread_bytes < SEND_WINDOW_BYTES / 3 * 2
             && let Some(peer_id) = peer_id
             && let Some(sender) = self.descriptors.stream_mut(peer_id)
@@ -334,8 +335,9 @@ impl World {
         let Some(receiver) = self.descriptors.stream_mut(stream_id) else {
             return;
         };
-        let (machine, peer_machine, peer_id) =
-            (receiver.machine, receiver.peer_machine, receiver.peer_id);
+        let machine = receiver.machine;
+        let peer_machine = receiver.peer_machine;
+        let peer_id = receiver.peer_id;
         let next_segment_bytes = match receiver.incoming_segments.front() {
             Some(Segment::Data(data)) => data.len(),
             _ => 0,
@@ -491,9 +493,10 @@ impl World {
         else {
             return;
         };
-        let (client_machine, server_machine) = (client_stream.machine, client_stream.peer_machine);
-        let (client_address, server_address) =
-            (client_stream.local_address, client_stream.remote_address);
+        let client_machine = client_stream.machine;
+        let server_machine = client_stream.peer_machine;
+        let client_address = client_stream.local_address;
+        let server_address = client_stream.remote_address;
         if self.network.is_cut(client_machine, server_machine)
             || self.network.is_cut(server_machine, client_machine)
             || self.network.is_blocked(

@@ -62,7 +62,8 @@ pub fn handle_syscall(syscall_number: usize, arguments: [usize; 6]) -> SyscallRe
     // The machine may have been killed while the call was blocked.
     killed::park_if_killed_outside_sled(syscall_number, arguments);
     borrow_world(|world| {
-        let (thread_id, now_ns) = (world.scheduler.current_thread_id() as u64, world.now_ns);
+        let thread_id = world.scheduler.current_thread_id() as u64;
+        let now_ns = world.now_ns;
         world
             .trace
             .record_syscall([now_ns, thread_id, syscall_number as u64, result as u64]);
@@ -207,10 +208,8 @@ fn dispatch_syscall(syscall_number: libc::c_long, arguments: [usize; 6]) -> Sysc
 /// Creates an open file of the given kind, and returns a new descriptor for it.
 pub fn create_file_and_fd(kind: FileKind, is_blocking: bool) -> SyscallResult {
     borrow_world(|world| {
-        let (machine, file_id) = (
-            world.current_machine(),
-            world.descriptors.create_open_file(kind),
-        );
+        let machine = world.current_machine();
+        let file_id = world.descriptors.create_open_file(kind);
         world.descriptors.assign_fd(file_id, machine, is_blocking) as SyscallResult
     })
 }
@@ -312,7 +311,8 @@ fn epoll_wait(
 }
 
 fn fcntl([fd, command, argument, ..]: [usize; 6]) -> SyscallResult {
-    let (fd, argument) = (fd as i32, argument as i32);
+    let fd = fd as i32;
+    let argument = argument as i32;
     if fd < FIRST_SIMULATED_FD {
         return real_syscall(
             libc::SYS_fcntl,

@@ -523,7 +523,8 @@ extern "C" fn thread_main(spawn_info: *mut c_void) -> *mut c_void {
     spawn_info.has_started.store(true, Ordering::Release);
     await_turn(spawn_info.turn_futex);
     borrow_world(|world| {
-        let (current_thread_id, host_tid) = (world.scheduler.current_thread_id, calling_host_tid());
+        let current_thread_id = world.scheduler.current_thread_id;
+        let host_tid = calling_host_tid();
         world.scheduler.threads_by_id[current_thread_id].host_tid = host_tid;
         RUNNING_HOST_TID.store(host_tid, Ordering::Relaxed);
     });

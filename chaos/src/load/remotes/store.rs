@@ -80,12 +80,14 @@ impl RemoteStore {
             is_disguised,
             has_faults: AtomicBool::new(false),
         });
-        let (mut accept_task, shared_behavior) = (JoinSet::new(), behavior.clone());
+        let mut accept_task = JoinSet::new();
+        let shared_behavior = behavior.clone();
         accept_task.spawn(async move {
-            let (mut connection_tasks, mut rng) = (JoinSet::new(), StdRng::seed_from_u64(seed));
+            let mut connection_tasks = JoinSet::new();
+            let mut rng = StdRng::seed_from_u64(seed);
             while let Ok((stream, _)) = listener.accept().await {
-                let (behavior, rng) =
-                    (shared_behavior.clone(), StdRng::seed_from_u64(rng.random()));
+                let behavior = shared_behavior.clone();
+                let rng = StdRng::seed_from_u64(rng.random());
                 connection_tasks.spawn(async move {
                     timeout(REQUEST_TIMEOUT, behavior.serve(stream, rng)).await
                 });
@@ -153,7 +155,8 @@ impl Behavior {
             &request_body,
         ];
         gateway.write_all(&request.concat()).await?;
-        let (mut head, mut body) = (read_head(&mut gateway).await?, Vec::new());
+        let mut head = read_head(&mut gateway).await?;
+        let mut body = Vec::new();
         gateway.read_to_end(&mut body).await?;
         if head.starts_with("HTTP/1.1 200") {
             damage(&mut body);

@@ -89,7 +89,9 @@ pub(crate) async fn create_bucket(
     )
     .await
     .map_err(rejection_to_error)?;
-    let (name, owner_id, created_ms) = (name.clone(), owner_id, now_ms());
+    let name = name.clone();
+    let owner_id = owner_id;
+    let created_ms = now_ms();
     // Use `CreateBucket` if the settings are the defaults, because a cluster that has not finished
     // its upgrade may reject the newer `CreateBucketWithSettings`.
     let command = match settings == BucketSettings::default() {
@@ -143,7 +145,8 @@ async fn run_list(session: &Session) -> Result<()> {
             Versioning::Enabled => "enabled",
             Versioning::Suspended => "suspended",
         };
-        let (name, creation_date) = (bucket.name.to_string(), iso_date(bucket.created_ms));
+        let name = bucket.name.to_string();
+        let creation_date = iso_date(bucket.created_ms);
         vec![
             name,
             user_display_name(&config, &bucket.owner),

@@ -21,12 +21,11 @@ async fn fetch_nodes_and_disks(session: &Session) -> Result<(Vec<Value>, Vec<Val
     let metadata = session.metadata().await?;
     let overview = Overview::collect(&metadata, ScanDepth::Quick).await?;
     let host_names = HostNames::load(session, &*metadata.refresh_config().await?);
-    let (mut nodes, mut disks) = (Vec::new(), Vec::new());
+    let mut nodes = Vec::new();
+    let mut disks = Vec::new();
     for (node_id, node) in &overview.health.status.map.nodes {
-        let (host, node_status) = (
-            host_names.host_of(*node_id, node),
-            overview.node_json(*node_id, node),
-        );
+        let host = host_names.host_of(*node_id, node);
+        let node_status = overview.node_json(*node_id, node);
         let disk_statuses = node_status["targets"]
             .as_array()
             .map(Vec::as_slice)

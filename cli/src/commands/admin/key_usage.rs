@@ -84,7 +84,8 @@ async fn scan_bucket_key_usage(
     bucket: &Bucket,
     session: &Session,
 ) -> Result<UsageByKey> {
-    let (mut usage_by_key, mut list_marker) = (UsageByKey::new(), None);
+    let mut usage_by_key = UsageByKey::new();
+    let mut list_marker = None;
     let mut version_count = 0;
     loop {
         let request = ListVersionsRequest {

@@ -283,7 +283,8 @@ async fn list_keys(session: &Session) -> Result<()> {
 
 async fn check_keys_and_services(session: &Session, keys_config: KeysConfig) -> Result<()> {
     let master_keys = keys_config.master_keys;
-    let (mut key_reports, mut service_reports) = (Vec::new(), Vec::new());
+    let mut key_reports = Vec::new();
+    let mut service_reports = Vec::new();
     let keyring = Keyring::from_config(&*session.metadata().await?.refresh_config().await?);
     let mut is_healthy = true;
     let master_key_names: Vec<_> = master_keys.iter().map(MasterKey::name).collect();

@@ -77,8 +77,9 @@ pub async fn run(session: &Session, requested_count: Option<u32>) -> Result<()> 
         })
         .await?;
     let map = metadata.refresh_map().await?;
-    let (group_count, disk_count, node_count) =
-        (map.groups.len(), map.disks.len(), map.nodes.len());
+    let group_count = map.groups.len();
+    let disk_count = map.disks.len();
+    let node_count = map.nodes.len();
     match create_result {
         Ok(_) => {
             outln!(

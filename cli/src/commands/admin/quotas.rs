@@ -300,7 +300,8 @@ async fn print_quotas(
             subject.bucket.as_ref() == bucket_name && selected_owner_id.as_deref() == owner_id
         })
     };
-    let (mut rows, mut json_rows) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut json_rows = Vec::new();
     for BucketUsageReport {
         bucket,
         usage: bucket_usage,

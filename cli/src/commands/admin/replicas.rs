@@ -144,10 +144,8 @@ pub(super) async fn run(session: &Session, command: ReplicaCommand) -> Result<()
                     metadata.status().await?
                 }
             };
-            let (tolerance_before, tolerance_after) = (
-                status.tolerated_failures(),
-                tolerated_failures_without(&status, replica),
-            );
+            let tolerance_before = status.tolerated_failures();
+            let tolerance_after = tolerated_failures_without(&status, replica);
             if tolerance_after.is_none() {
                 bail!(
                     "cannot remove replica {replica}: the remaining reachable replicas would not \

@@ -164,7 +164,8 @@ fn find_replication_config(
 
 async fn show_status(session: &Session, metadata: &Metadata) -> Result<()> {
     let queue_states = replication::fetch_by_bucket(metadata).await?;
-    let (config, mut buckets_json) = (metadata.config(), Vec::new());
+    let config = metadata.config();
+    let mut buckets_json = Vec::new();
     for (bucket_name, queue_state) in queue_states {
         // The bucket's replication configuration may have been deleted since the queues were read.
         let Ok((_, replication_config)) =
@@ -172,10 +173,8 @@ async fn show_status(session: &Session, metadata: &Metadata) -> Result<()> {
         else {
             continue;
         };
-        let (destination, mut bucket_json) = (
-            replication_config.destination.to_string(),
-            queue_state.as_json(),
-        );
+        let destination = replication_config.destination.to_string();
+        let mut bucket_json = queue_state.as_json();
         (bucket_json["bucket"], bucket_json["destination"]) =
             (json!(bucket_name), json!(destination));
         bucket_json["enabled"] = json!(replication_config.has_enabled_rule());
@@ -244,7 +243,8 @@ async fn list_failures(
     bucket_id: BucketId,
     limit: usize,
 ) -> Result<()> {
-    let (mut tasks, mut pager) = (Vec::new(), FailedTaskPager::new(metadata, bucket_id));
+    let mut tasks = Vec::new();
+    let mut pager = FailedTaskPager::new(metadata, bucket_id);
     while tasks.len() <= limit
         && let Some(page) = pager.next_page().await?
     {
@@ -254,7 +254,9 @@ async fn list_failures(
     tasks.sort_by(|a, b| (&a.key, a.version).cmp(&(&b.key, b.version)));
     tasks.truncate(limit);
     for task in &tasks {
-        let (key, version_id, size) = (&task.key, task.version, ByteSize(task.size));
+        let key = &task.key;
+        let version_id = task.version;
+        let size = ByteSize(task.size);
         outln!(
             session,
             "{key:?} (version {version_id}, {size}): {}",
@@ -283,7 +285,8 @@ async fn list_failures(
 
 /// Requeues every version that failed to replicate, and returns how many there were.
 async fn retry_failed_versions(metadata: &Metadata, bucket_id: BucketId) -> Result<u64> {
-    let (mut queued_count, mut pager) = (0, FailedTaskPager::new(metadata, bucket_id));
+    let mut queued_count = 0;
+    let mut pager = FailedTaskPager::new(metadata, bucket_id);
     while let Some(tasks) = pager.next_page().await? {
         let retries = tasks.into_iter().map(|Task { key, version, .. }| {
             let group_id = metadata.group_of(bucket_id, &key);

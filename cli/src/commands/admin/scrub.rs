@@ -44,12 +44,10 @@ pub async fn run(session: &Session, should_wait: bool) -> Result<()> {
     }
     let totals_after_scrub = wait_for_scrub(session, &metadata, scrub_request_number).await?;
     let totals_after_repair = wait_for_repair(&metadata, totals_after_scrub).await?;
-    let (bad_count, intact_count) = (
-        bad_shards(&totals_after_repair).saturating_sub(bad_shards(&totals_before)),
-        totals_after_repair
-            .intact_shards
-            .saturating_sub(totals_before.intact_shards),
-    );
+    let bad_count = bad_shards(&totals_after_repair).saturating_sub(bad_shards(&totals_before));
+    let intact_count = totals_after_repair
+        .intact_shards
+        .saturating_sub(totals_before.intact_shards);
     outln!(
         session,
         "{intact_count} shards are intact, {bad_count} were bad: {}",
@@ -146,11 +144,9 @@ fn describe_damage(totals_before: &ScrubProgress, totals_after: &ScrubProgress) 
     let counter_increase = |get_counter: fn(&ScrubProgress) -> u64| {
         get_counter(totals_after).saturating_sub(get_counter(totals_before))
     };
-    let (damaged_count, unreadable_count, missing_count) = (
-        counter_increase(|totals| totals.damaged_shards),
-        counter_increase(|totals| totals.unreadable_shards),
-        counter_increase(|totals| totals.missing_shards),
-    );
+    let damaged_count = counter_increase(|totals| totals.damaged_shards);
+    let unreadable_count = counter_increase(|totals| totals.unreadable_shards);
+    let missing_count = counter_increase(|totals| totals.missing_shards);
     format!(
         "{damaged_count} damaged, {unreadable_count} unreadable, {missing_count} missing; {} still to be repaired",
         totals_after.pending_rebuilds

@@ -54,10 +54,8 @@ pub(super) async fn run(session: &Session, arguments: SplitGroupArguments) -> Re
         )
         .await?;
     }
-    let (split_status, object_counts) = (
-        splitting::fetch_split_status(&metadata).await?,
-        fetch_object_counts(&metadata).await?,
-    );
+    let split_status = splitting::fetch_split_status(&metadata).await?;
+    let object_counts = fetch_object_counts(&metadata).await?;
     let Some(group) = arguments.group.map(MetaGroupId) else {
         print_groups(session, &metadata, &split_status, &object_counts);
         return Ok(());

@@ -39,7 +39,8 @@ pub enum TokenCommand {
 }
 
 pub(super) async fn run(session: &Session, command: TokenCommand) -> Result<()> {
-    let (cluster_config, metadata) = (session.cluster_section()?, session.metadata().await?);
+    let cluster_config = session.cluster_section()?;
+    let metadata = session.metadata().await?;
     match command {
         TokenCommand::Create {
             lifetime, roles, ..
@@ -49,10 +50,8 @@ pub(super) async fn run(session: &Session, command: TokenCommand) -> Result<()> 
             if !session.caller_permissions().is_root {
                 bail!("only root may create a join token; use root's own access key");
             }
-            let (token, current_time_ms) = (
-                JoinToken::new(&cluster_config.read_cluster_key()?, rand::random()),
-                now_ms(),
-            );
+            let token = JoinToken::new(&cluster_config.read_cluster_key()?, rand::random());
+            let current_time_ms = now_ms();
             let expires_at_ms = current_time_ms.saturating_add(lifetime.0.as_millis() as u64);
             let new_token_record = TokenRecord {
                 created_ms: current_time_ms,

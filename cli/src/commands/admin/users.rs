@@ -200,7 +200,8 @@ async fn revoke_grants_to_former_owner(metadata: &Metadata, new_user: &User) -> 
 }
 
 fn check_can_add_user(config: &Config, user: &User, has_explicit_access_key: bool) -> Result<()> {
-    let (name, access_key) = (&user.display_name, &user.access_key);
+    let name = &user.display_name;
+    let access_key = &user.access_key;
     if let Some(existing_user) = config
         .users
         .values()

@@ -69,10 +69,8 @@ async fn start_import(
     gateway: &Gateway,
     arguments: &StartArguments,
 ) -> Result<()> {
-    let (bucket_name, config) = (
-        &arguments.bucket,
-        gateway.metadata().refresh_config().await?,
-    );
+    let bucket_name = &arguments.bucket;
+    let config = gateway.metadata().refresh_config().await?;
     let (remote, source_bucket_name) = resolve_source(&config, &arguments.from, bucket_name)?;
     let source_client = remote
         .create_client(&Backend::keys(gateway), &config)

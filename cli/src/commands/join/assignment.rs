@@ -360,7 +360,8 @@ mod tests {
     fn initial_used_ids() -> UsedIds {
         let replica_addresses =
             [1u64, 2, 3].map(|id| (id, format!("storage-{id}:9101").parse().unwrap()));
-        let (node_ids, disk_ids) = ([1, 2, 3].into(), [1001, 2001, 3001, 4009].into());
+        let node_ids = [1, 2, 3].into();
+        let disk_ids = [1001, 2001, 3001, 4009].into();
         UsedIds {
             node_ids,
             disk_ids,
@@ -473,7 +474,8 @@ mod tests {
 
     #[test]
     fn replacement_may_reuse_host_name() {
-        let (config, roles) = (Config::default(), ["meta"]);
+        let config = Config::default();
+        let roles = ["meta"];
         let error = assign_host(
             BASE_CONFIG_TEXT,
             &config,
@@ -536,7 +538,8 @@ mod tests {
 
     #[test]
     fn host_listed_in_cluster_toml_keeps_its_id_and_roles() {
-        let (config, mut used_ids) = (Config::default(), initial_used_ids());
+        let config = Config::default();
+        let mut used_ids = initial_used_ids();
         used_ids.node_ids.remove(&3);
         used_ids.replica_addresses.remove(&3);
         let assignment = assign_host(

@@ -18,7 +18,8 @@ use tenfour_types::HostPort;
 /// Returns the text of the bundle's `cluster.toml`, with paths under the sender's configuration
 /// directory rewritten to be under `config_dir`.
 pub fn relocated_config_text(bundle: &JoinBundle, config_dir: &Path) -> String {
-    let (source_dir, destination_dir) = (bundle.config_dir.display(), config_dir.display());
+    let source_dir = bundle.config_dir.display();
+    let destination_dir = config_dir.display();
     let mut text = bundle.file.clone();
     for quote in ['"', '\''] {
         text = text.replace(
@@ -36,10 +37,8 @@ pub fn check_no_conflicts(
     shared_config: &SharedConfig,
     bundle: &JoinBundle,
 ) -> Result<()> {
-    let (config_path, cluster_section) = (
-        config_dir.join("cluster.toml"),
-        shared_config.cluster_section()?,
-    );
+    let config_path = config_dir.join("cluster.toml");
+    let cluster_section = shared_config.cluster_section()?;
     if config_path.try_exists().with_path(&config_path)?
         && read_cluster_section(&config_path).map_or(true, |existing_section| {
             existing_section.id != cluster_section.id
@@ -87,7 +86,8 @@ pub fn check_no_conflicts(
 pub fn create_disk_dirs(node_config: &NodeFile, config_dir: &Path) -> Result<()> {
     let mut missing_dirs = Vec::new();
     for disk in &node_config.disks {
-        let (dir, parent) = (&disk.dir, parent_dir(&disk.dir));
+        let dir = &disk.dir;
+        let parent = parent_dir(&disk.dir);
         require_disk_mounted(dir)?;
         if let Some(capacity) = disk.capacity {
             check_capacity_fits_filesystem(dir, capacity)?;
@@ -121,10 +121,8 @@ pub fn write_config_and_keys(
     bundle: &JoinBundle,
     replica_addresses: &[HostPort],
 ) -> Result<PathBuf> {
-    let (cluster_section, config_path) = (
-        shared_config.cluster_section()?,
-        config_dir.join("cluster.toml"),
-    );
+    let cluster_section = shared_config.cluster_section()?;
+    let config_path = config_dir.join("cluster.toml");
     write_key(&cluster_section.key_file, &bundle.cluster_key)?;
     if let (Some(key_path), Some(key)) = (shared_config.master_key_file(), &bundle.master_key) {
         write_key(&key_path, key)?;

@@ -67,7 +67,8 @@ pub(super) fn is_list(argument: &Arg) -> bool {
 /// object with the arguments that were given.
 pub(super) fn to_api_request(mut matches: &ArgMatches) -> Result<(String, Map<String, Value>)> {
     let definitions = operation_definitions();
-    let (mut command, mut command_path) = (&definitions, Vec::new());
+    let mut command = &definitions;
+    let mut command_path = Vec::new();
     while let Some((subcommand_name, subcommand_matches)) = matches.subcommand()
         && let Some(selected_subcommand) = command.find_subcommand(subcommand_name)
     {
@@ -113,7 +114,8 @@ pub(super) fn to_command_line(
     {
         return Err(format!("This command has no argument {name:?}."));
     }
-    let (mut options, mut positionals) = (Vec::new(), vec!["--".to_owned()]);
+    let mut options = Vec::new();
+    let mut positionals = vec!["--".to_owned()];
     let mut omitted_positional_name = None;
     for argument in api_arguments(command) {
         let name = field_name(argument);

@@ -94,8 +94,9 @@ impl AwsSettings {
 /// Parses the options of `profile_name` from the text of an AWS config or credentials file. Skips
 /// service-specific options, which are indented below a line such as `s3 =`.
 fn parse_profile_options(text: &str, profile_name: &str) -> BTreeMap<String, String> {
-    let (mut options, mut is_in_profile, mut is_in_service_subsection) =
-        (BTreeMap::new(), false, false);
+    let mut options = BTreeMap::new();
+    let mut is_in_profile = false;
+    let mut is_in_service_subsection = false;
     for line in text.trim_start_matches('\u{feff}').lines() {
         if let Some((header, _)) = line
             .trim()

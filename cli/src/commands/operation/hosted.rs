@@ -163,10 +163,8 @@ impl CommandRegistry for GatewayCommandRegistry {
         command_path: &str,
         json_arguments: &Map<String, Value>,
     ) -> Result<PreparedCommand, InvalidCommand> {
-        let ((operation, action), gateway_context) = (
-            parse_api_call(command_path, json_arguments)?,
-            self.0.clone(),
-        );
+        let (operation, action) = parse_api_call(command_path, json_arguments)?;
+        let gateway_context = self.0.clone();
         let mut audited_arguments = json_arguments.clone();
         audited_arguments.retain(|field, _| !SECRET_ARGUMENTS.contains(&field.as_str()));
         audited_arguments.values_mut().for_each(shorten_for_audit);
@@ -283,7 +281,8 @@ mod tests {
 
     #[test]
     fn admin_api_offers_all_commands_except_those_needing_cluster_key() {
-        let (definitions, path_items) = (operation_definitions(), openapi_paths());
+        let definitions = operation_definitions();
+        let path_items = openapi_paths();
         let command_paths = leaf_commands(&definitions)
             .into_iter()
             .map(|(command_path, _)| command_path);

@@ -88,10 +88,8 @@ impl AdminApiCall {
         let ClientError::Status { status, text } = error else {
             return error.into();
         };
-        let (endpoint_url, error_json) = (
-            &self.endpoint_url,
-            serde_json::from_str::<Value>(&text).unwrap_or_default(),
-        );
+        let endpoint_url = &self.endpoint_url;
+        let error_json = serde_json::from_str::<Value>(&text).unwrap_or_default();
         let message = match (error_json["code"].as_str(), error_json["message"].as_str()) {
             (Some("NotFound"), _) => {
                 format!(

@@ -73,7 +73,8 @@ impl UsedIds {
     /// Formats the next free ids. Returns `None` if there is no free disk id. Also returns `None`
     /// during an upgrade, because the removed ids are unknown then.
     pub fn to_text(&self) -> Option<String> {
-        let (node_id, disk_id) = (self.next_node_id()?, self.next_disk_id()?);
+        let node_id = self.next_node_id()?;
+        let disk_id = self.next_disk_id()?;
         Some(format!("next free ids: node {node_id}, disk {disk_id}"))
     }
 

@@ -193,11 +193,9 @@ fn disk_rates(
 ) -> Vec<DiskRate> {
     let to_rate = |(node_and_disk_id, disk_metrics): (&(NodeId, DiskId), &DiskMetrics)| {
         let earlier_metrics = earlier_sample.metrics_by_disk.get(node_and_disk_id);
-        let (earlier_writes, earlier_flushes, earlier_reads) = (
-            earlier_metrics.map(|metrics| &metrics.writes),
-            earlier_metrics.map(|metrics| &metrics.flushes),
-            earlier_metrics.map(|metrics| &metrics.reads),
-        );
+        let earlier_writes = earlier_metrics.map(|metrics| &metrics.writes);
+        let earlier_flushes = earlier_metrics.map(|metrics| &metrics.flushes);
+        let earlier_reads = earlier_metrics.map(|metrics| &metrics.reads);
         DiskRate {
             node: node_and_disk_id.0.0,
             disk: node_and_disk_id.1.0,
@@ -393,7 +391,8 @@ mod tests {
 
     #[test]
     fn request_rates_are_summed_over_gateways() {
-        let (start, request_counters) = (Instant::now(), RequestCounters::default());
+        let start = Instant::now();
+        let request_counters = RequestCounters::default();
         let get_request = CompletedRequest {
             operation: MetricsOperation::GetObject,
             transport: RequestTransport::Http,

@@ -88,7 +88,8 @@ fn unmounted_disk_is_reported_before_and_after_rebuild() {
     wait_for_status(&cluster, "node 1 is empty", |status| {
         is_fully_redundant(status) && status["nodes"][0]["state"] == "empty"
     });
-    let (client, content) = (cluster.client(0, "health"), Pattern::new(1, 1 << 20));
+    let client = cluster.client(0, "health");
+    let content = Pattern::new(1, 1 << 20);
     block_on(async {
         retry_until_success(async || client.create_bucket().await).await;
         retry_until_success(async || client.put("object", content).await).await;

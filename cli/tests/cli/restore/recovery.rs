@@ -218,13 +218,11 @@ fn restore_discovers_hosts_missing_from_config_file() {
     }
     fs::remove_file(root_dir.join("metadata-replicas"))
         .expect("failed to remove the cached replica list");
-    let (disk_paths, output_dir) = (
-        disk_dirs
-            .iter()
-            .map(|disk_dir| disk_dir.display().to_string())
-            .collect::<Vec<_>>(),
-        root_dir.join("built"),
-    );
+    let disk_paths = disk_dirs
+        .iter()
+        .map(|disk_dir| disk_dir.display().to_string())
+        .collect::<Vec<_>>();
+    let output_dir = root_dir.join("built");
     let restore_args = ["restore-metadata", "--host", "host-1"];
     hosts.run_admin_expecting_success(
         &[
@@ -381,10 +379,8 @@ fn restarted_processes_report_ready_only_when_caught_up() {
 
 #[test]
 fn cluster_starts_and_decrypts_after_its_directory_is_moved() {
-    let (first_dir, staging_dir) = (
-        TestDirectory::new(),
-        tempfile::tempdir().expect("a temporary directory"),
-    );
+    let first_dir = TestDirectory::new();
+    let staging_dir = tempfile::tempdir().expect("a temporary directory");
     let cluster = TestCluster::start(&first_dir, 1, &["--nodes", "1", "--encrypt"]);
     let client = cluster.client(0, "kept");
     block_on(async {

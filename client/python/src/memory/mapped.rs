@@ -23,7 +23,8 @@ impl MappedRange {
         flags: c_int,
     ) -> PyResult<()> {
         let data: &[u8] = (*slf.get().0).as_ref();
-        let (start, length) = (data.as_ptr().cast_mut(), data.len() as ffi::Py_ssize_t);
+        let start = data.as_ptr().cast_mut();
+        let length = data.len() as ffi::Py_ssize_t;
         let is_read_only = 1;
         // SAFETY: Python passes a valid `view`. The view holds a reference to this object, which
         // keeps the data alive. `PyBuffer_FillInfo` rejects requests for a writable view.

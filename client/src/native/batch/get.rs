@@ -192,7 +192,8 @@ impl BatchReader<'_> {
             self.single_get_indexes.append(pending_indexes);
             return Ok(None);
         };
-        let (batch_start_offset, mut last_retryable_failure) = (self.filled_bytes, None);
+        let batch_start_offset = self.filled_bytes;
+        let mut last_retryable_failure = None;
         let mut oversized_items = Vec::new();
         for (index, item_result) in std::mem::take(pending_indexes).into_iter().zip(results) {
             let ItemResult {
@@ -219,10 +220,8 @@ impl BatchReader<'_> {
                 failure.error
             });
         }
-        let (is_caller_memory, received_bytes) = (
-            self.buffer_is_caller_memory(),
-            self.filled_bytes - batch_start_offset,
-        );
+        let is_caller_memory = self.buffer_is_caller_memory();
+        let received_bytes = self.filled_bytes - batch_start_offset;
         self.client.record_transfer_if_copied(
             is_caller_memory,
             &self.batch_result.served,
@@ -350,10 +349,8 @@ impl BatchReader<'_> {
     ) -> Result<GotItem, AttemptFailure> {
         let buffer = self.buffer.as_deref().unwrap_or_default();
         let data = buffer.get(offset..).filter(|_| offset >= self.filled_bytes);
-        let (data, transport_info) = (
-            data.ok_or_else(unexpected_response)?,
-            self.batch_result.served.clone(),
-        );
+        let data = data.ok_or_else(unexpected_response)?;
+        let transport_info = self.batch_result.served.clone();
         let read_output =
             verify_gateway_read(response, data, transport_info, link.digest_kind).await?;
         let read_output = read_output.check_range(&self.items[item_index].to_get_options())?;
@@ -392,11 +389,11 @@ impl BatchReader<'_> {
     /// Items larger than `GUESSED_ITEM_BYTES` are read one at a time, which bounds the memory for
     /// temporary buffers.
     async fn read_individually(&mut self) -> Result<(), Error> {
-        let (client, bucket, items) = (self.client, self.bucket, self.items);
-        let (outage_latch, guessed_bytes) = (
-            &OutageLatch::default(),
-            GUESSED_ITEM_BYTES.min(self.free_bytes()),
-        );
+        let client = self.client;
+        let bucket = self.bucket;
+        let items = self.items;
+        let outage_latch = &OutageLatch::default();
+        let guessed_bytes = GUESSED_ITEM_BYTES.min(self.free_bytes());
         let start_read = |index: usize| async move {
             let read_future = Box::pin(client.get_single_item(
                 bucket,
@@ -422,7 +419,8 @@ impl BatchReader<'_> {
             }
             match result {
                 Ok(Ok((temporary_buffer, read_output))) if read_output.bytes <= free_bytes => {
-                    let (offset, buffer) = (self.filled_bytes, self.buffer.as_mut());
+                    let offset = self.filled_bytes;
+                    let buffer = self.buffer.as_mut();
                     buffer.ok_or(Error::Broken)?[offset..offset + read_output.bytes]
                         .copy_from_slice(&temporary_buffer[..read_output.bytes]);
                     if self.buffer_is_caller_memory() {

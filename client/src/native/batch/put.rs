@@ -253,7 +253,8 @@ impl PutItem {
 /// Groups the small items into as few requests as the protocol's limits allow. Omits items whose
 /// body or descriptor is too large for a batch.
 async fn plan_requests(link: &Link, bucket: &str, items: &[PutItem]) -> Vec<RequestItems> {
-    let (mut requests, mut current_request) = (Vec::new(), RequestItems::default());
+    let mut requests = Vec::new();
+    let mut current_request = RequestItems::default();
     for (index, item) in items.iter().enumerate() {
         let body_bytes = item.body.len();
         if body_bytes > BATCHED_OBJECT_BYTES_MAX {

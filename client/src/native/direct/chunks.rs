@@ -62,8 +62,9 @@ impl ChunkedBuffer {
             let connection = &node_link.connection;
             match connection.grant_write(chunk_buffer, full_range.clone(), GRANT_TTL) {
                 Ok(grant) => {
-                    let (connection_id, remote_buffer, node_id) =
-                        (node_link.connection_id, grant.remote(), chunk.node);
+                    let connection_id = node_link.connection_id;
+                    let remote_buffer = grant.remote();
+                    let node_id = chunk.node;
                     self.granted_chunks
                         .insert(chunk.offset, GrantedChunk { grant, node_id });
                     return Ok(ChunkGrant::Node {

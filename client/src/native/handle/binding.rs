@@ -207,7 +207,8 @@ impl SessionPin {
                 break;
             }
         }
-        let (mut remaining_keys, mut results) = (keys.into_iter(), Vec::new());
+        let mut remaining_keys = keys.into_iter();
+        let mut results = Vec::new();
         let reply = loop {
             match call.next_event(client.response_timeout(0)).await {
                 RequestEvent::ItemResults(item_results) => {

@@ -194,8 +194,8 @@ impl LoadedCopy {
             return None;
         };
         let range = offset as usize..offset as usize + destination.len();
-        let (block_aligned_range, mut is_valid) =
-            (self.checksum_table.align_to_blocks(range.clone()), true);
+        let block_aligned_range = self.checksum_table.align_to_blocks(range.clone());
+        let mut is_valid = true;
         let verify_and_copy = |position: usize, chunk: &[u8]| {
             is_valid &= self.checksum_table.verify(position, chunk);
             let start = position.max(range.start);
@@ -227,7 +227,8 @@ async fn rdma_read_granted_range(
     mut on_chunk: impl FnMut(usize, &[u8]),
 ) -> Option<()> {
     let pool = connection.pool();
-    let (mut position, mut reads_in_flight) = (range.start, VecDeque::new());
+    let mut position = range.start;
+    let mut reads_in_flight = VecDeque::new();
     loop {
         while position < range.end && reads_in_flight.len() < READS_IN_FLIGHT_MAX {
             let offset_in_grant = position % BYTES_PER_READ_GRANT;

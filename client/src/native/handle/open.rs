@@ -122,13 +122,17 @@ impl Client {
         options: &OpenOptions,
     ) -> Vec<Result<ObjectHandle, Error>> {
         let mut results = vec![Err(Error::Broken); keys.len()];
-        let (mut tasks, mut batch_results, mut next_index) =
-            (JoinSet::new(), batch_results.into_iter(), 0);
+        let mut tasks = JoinSet::new();
+        let mut batch_results = batch_results.into_iter();
+        let mut next_index = 0;
         loop {
             while tasks.len() < CONCURRENT_OPENS_MAX && next_index < keys.len() {
-                let (client, options, index) = (self.clone(), options.clone(), next_index);
-                let (bucket, key, batch_result) =
-                    (bucket.to_owned(), keys[index].clone(), batch_results.next());
+                let client = self.clone();
+                let options = options.clone();
+                let index = next_index;
+                let bucket = bucket.to_owned();
+                let key = keys[index].clone();
+                let batch_result = batch_results.next();
                 tasks.spawn(async move {
                     let result = match batch_result {
                         Some(Ok((pin, object))) => {

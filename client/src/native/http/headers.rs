@@ -258,7 +258,8 @@ fn decode_rfc2047(value: &[u8]) -> Option<String> {
 fn parse_content_range(text: &str) -> Option<((u64, u64), u64)> {
     let (bounds, object_size_text) = text.strip_prefix("bytes ")?.split_once('/')?;
     let (first, last) = bounds.split_once('-')?;
-    let (first, last): (u64, u64) = (first.parse().ok()?, last.parse().ok()?);
+    let first: u64 = first.parse().ok()?;
+    let last: u64 = last.parse().ok()?;
     Some((
         (first, last.checked_add(1).filter(|end| *end >= first)?),
         object_size_text.parse().ok()?,
@@ -318,10 +319,8 @@ const MONTH_NAMES: [&str; 12] = [
 
 /// Formats Unix seconds as an HTTP date.
 fn format_http_date(unix_seconds: i64) -> String {
-    let (days_since_epoch, second_of_day) = (
-        unix_seconds.div_euclid(86_400),
-        unix_seconds.rem_euclid(86_400),
-    );
+    let days_since_epoch = unix_seconds.div_euclid(86_400);
+    let second_of_day = unix_seconds.rem_euclid(86_400);
     let yyyymmdd = tenfour_types::native::login::format_date(days_since_epoch);
     let date_field = |range: std::ops::Range<usize>| yyyymmdd.get(range).unwrap_or_default();
     let month_name = date_field(4..6)
@@ -330,15 +329,11 @@ fn format_http_date(unix_seconds: i64) -> String {
         .and_then(|month| MONTH_NAMES.get(month.wrapping_sub(1)));
     let weekday = WEEKDAYS_STARTING_AT_EPOCH
         .get(usize::try_from(days_since_epoch.rem_euclid(7)).unwrap_or(0));
-    let (weekday, month_name) = (
-        weekday.copied().unwrap_or_default(),
-        month_name.copied().unwrap_or_default(),
-    );
-    let (hour, minute, second) = (
-        second_of_day / 3600,
-        second_of_day / 60 % 60,
-        second_of_day % 60,
-    );
+    let weekday = weekday.copied().unwrap_or_default();
+    let month_name = month_name.copied().unwrap_or_default();
+    let hour = second_of_day / 3600;
+    let minute = second_of_day / 60 % 60;
+    let second = second_of_day % 60;
     format!(
         "{weekday}, {} {month_name} {} {hour:02}:{minute:02}:{second:02} GMT",
         date_field(6..8),
@@ -349,7 +344,9 @@ fn format_http_date(unix_seconds: i64) -> String {
 /// Parses a date such as `Sun, 06 Nov 1994 08:49:37 GMT` into Unix milliseconds.
 fn parse_http_date_ms(text: &str) -> Option<u64> {
     let mut words = text.split_whitespace().skip(1);
-    let (day, month_name, year) = (words.next()?, words.next()?, words.next()?);
+    let day = words.next()?;
+    let month_name = words.next()?;
+    let year = words.next()?;
     let month_number = MONTH_NAMES.iter().position(|name| *name == month_name)? + 1;
     to_unix_ms(&format!("{year}{month_number:02}{day}"), words.next()?)
 }
@@ -363,7 +360,9 @@ pub(super) fn parse_iso_date_ms(text: &str) -> Option<u64> {
 fn to_unix_ms(yyyymmdd: &str, time_of_day: &str) -> Option<u64> {
     let (hms, fraction) = time_of_day.split_once('.').unwrap_or((time_of_day, "0"));
     let mut fields = hms.split(':').map(|field| field.parse::<u64>().ok());
-    let (hour, minute, second) = (fields.next()??, fields.next()??, fields.next()??);
+    let hour = fields.next()??;
+    let minute = fields.next()??;
+    let second = fields.next()??;
     let millisecond: u64 = format!("{fraction:0<3}").get(..3)?.parse().ok()?;
     let days_since_epoch = u64::try_from(parse_date_to_epoch_days(yyyymmdd)?).ok()?;
     Some(((days_since_epoch * 24 + hour) * 3600 + minute * 60 + second) * 1000 + millisecond)

@@ -24,10 +24,8 @@ pub(super) fn transport_binding(
     connection: &Connection,
     gateway_greeting: &Greeting,
 ) -> Result<TransportBinding, Error> {
-    let (provider_name, channel_binding) = (
-        connection.provider().to_string(),
-        connection.channel_binding(),
-    );
+    let provider_name = connection.provider().to_string();
+    let channel_binding = connection.channel_binding();
     let transport_binding = TransportBinding::new(
         &provider_name,
         channel_binding,

@@ -43,7 +43,8 @@ impl MockGatewayFixture {
             ))
             .unwrap()
         };
-        let (gateway_domain, client_domain) = (open_domain("gateway"), open_domain("client"));
+        let gateway_domain = open_domain("gateway");
+        let client_domain = open_domain("client");
         let mut listener = gateway_domain
             .listen(&"tcp:127.0.0.1:0".parse().unwrap())
             .await
@@ -94,7 +95,8 @@ impl MockGatewayFixture {
         (config.retry.patience, config.retry.pause) = (Duration::ZERO, Duration::from_millis(1));
         let mut shared_link = SharedLink::default();
         shared_link.record_connect_result(&Ok((link.clone(), 0)));
-        let (shared_link, copied_bytes) = (Mutex::new(shared_link), Default::default());
+        let shared_link = Mutex::new(shared_link);
+        let copied_bytes = Default::default();
         let cuda_devices = Default::default();
         let inner = ClientInner {
             config,
@@ -186,10 +188,8 @@ async fn has_no_incoming_connection(listener: &TcpListener) -> bool {
 async fn get_keeps_its_buffer_when_connection_closes_before_send() {
     let fixture = MockGatewayFixture::new().await;
     let send_lock = fixture.link.frame_signer.lock().await;
-    let (client, destination) = (
-        fixture.client.clone(),
-        fixture.client.buffer(4096).await.unwrap(),
-    );
+    let client = fixture.client.clone();
+    let destination = fixture.client.buffer(4096).await.unwrap();
     let get_task = tokio::spawn(async move {
         client
             .get_object("bucket", "key", destination, &GetOptions::default())
@@ -305,8 +305,8 @@ async fn connection_is_replaced_before_session_expiry() {
 #[tokio::test]
 async fn reconnects_on_gateway_shutdown_but_not_on_request_error() {
     let (listener, fixture) = MockGatewayFixture::with_listener().await;
-    let (mut frame_verifier, mut frame_signer) =
-        (FrameVerifier::new([1; 32]), FrameSigner::new([2; 32]));
+    let mut frame_verifier = FrameVerifier::new([1; 32]);
+    let mut frame_signer = FrameSigner::new([2; 32]);
     let options = GetOptions::default();
     let mut reject_next_request = async |message: &str| {
         let (request_id, _) = fixture.next_request(&mut frame_verifier).await;
@@ -362,10 +362,8 @@ async fn fails_over_from_unavailable_gateway() {
     let options = GetOptions::default();
     let mock_gateway = async {
         let (request_id, _) = fixture.next_request(&mut FrameVerifier::new([1; 32])).await;
-        let (code, message) = (
-            "ServiceUnavailable".to_owned(),
-            "The metadata cannot be reached.".to_owned(),
-        );
+        let code = "ServiceUnavailable".to_owned();
+        let message = "The metadata cannot be reached.".to_owned();
         let rejection = Refusal {
             code,
             message,
@@ -391,10 +389,8 @@ async fn response_timeout_grows_with_transfer_size() {
     let mut config = ClientConfig::new("user", "secret");
     config.answer_deadline = Duration::from_millis(100);
     let fixture = MockGatewayFixture::with_config(config).await;
-    let (large_buffer, small_buffer) = (
-        fixture.client.buffer(512 << 10).await.unwrap(),
-        fixture.client.buffer(10).await.unwrap(),
-    );
+    let large_buffer = fixture.client.buffer(512 << 10).await.unwrap();
+    let small_buffer = fixture.client.buffer(10).await.unwrap();
     let options = GetOptions::default();
     let mut get_future = Box::pin(fixture.client.get_object(
         "bucket",
@@ -429,8 +425,8 @@ async fn oversized_get_is_split_into_ranges() {
         parts: None,
     };
     let mock_gateway = async {
-        let (mut frame_verifier, mut frame_signer) =
-            (FrameVerifier::new([1; 32]), FrameSigner::new([2; 32]));
+        let mut frame_verifier = FrameVerifier::new([1; 32]);
+        let mut frame_signer = FrameSigner::new([2; 32]);
         let mut requested_ranges = Vec::new();
         for _ in 0..4 {
             let (request_id, operation) = fixture.next_request(&mut frame_verifier).await;
@@ -481,10 +477,8 @@ async fn oversized_get_is_split_into_ranges() {
         }
         requested_ranges
     };
-    let (destination, options) = (
-        fixture.client.buffer(3000).await.unwrap(),
-        GetOptions::default(),
-    );
+    let destination = fixture.client.buffer(3000).await.unwrap();
+    let options = GetOptions::default();
     let read_future = fixture.client.get_in_chunks(
         &fixture.link,
         ("bucket", "key"),

@@ -16,11 +16,9 @@ pub(super) const DISK_ID_RANGE_PER_NODE: u32 = 1000;
 /// the id at startup, and the section holds only a preferred id. The preferred id is derived from
 /// the last number in the directory's path, and is the id that earlier releases always used.
 pub(super) fn expand_disks(config: &mut Table, node_id: u32) -> Result<()> {
-    let (disks, capacity, disk_ids_option) = (
-        config.remove("disks"),
-        config.remove("capacity"),
-        config.remove("disk_ids"),
-    );
+    let disks = config.remove("disks");
+    let capacity = config.remove("capacity");
+    let disk_ids_option = config.remove("disk_ids");
     let Some(disks) = disks else { return Ok(()) };
     let dir_patterns: Vec<String> = disks
         .try_into()
@@ -37,10 +35,8 @@ pub(super) fn expand_disks(config: &mut Table, node_id: u32) -> Result<()> {
         })
         .transpose()?;
     let mut fixed_ids_by_dir: BTreeMap<String, u32> = configured_ids.unwrap_or_default();
-    let (mut disk_sections, mut used_ids) = (
-        Vec::new(),
-        BTreeSet::from_iter(fixed_ids_by_dir.values().copied()),
-    );
+    let mut disk_sections = Vec::new();
+    let mut used_ids = BTreeSet::from_iter(fixed_ids_by_dir.values().copied());
     for dir in &dirs {
         let id_from_dir_name =
             || parse_disk_number(dir).map(|number| node_id * DISK_ID_RANGE_PER_NODE + number);

@@ -182,7 +182,8 @@ impl SharedConfig {
         for section in host_sections {
             hosts.extend(section.expand_hosts()?);
         }
-        let (mut seen_names, mut seen_ids) = (BTreeSet::new(), BTreeSet::new());
+        let mut seen_names = BTreeSet::new();
+        let mut seen_ids = BTreeSet::new();
         for host in &hosts {
             if !seen_ids.insert(host.id) {
                 bail!(

@@ -28,7 +28,8 @@ pub fn expand_ranges(pattern: &str) -> Result<Vec<String>> {
     } else {
         0
     };
-    let (first, last) = (parse_number(first_text)?, parse_number(last_text)?);
+    let first = parse_number(first_text)?;
+    let last = parse_number(last_text)?;
     if first > last || last - first >= EXPANDED_NAMES_MAX {
         bail!(
             "{pattern:?}: a range must be ascending and have at most {EXPANDED_NAMES_MAX} numbers"

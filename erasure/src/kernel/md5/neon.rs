@@ -93,10 +93,8 @@ impl LaneWords for WordVector {
                     lane += 1;
                 }
                 let [a, b, c, d] = rows;
-                let (even_words, odd_words) = (
-                    [vtrn1q_u32(a, b), vtrn1q_u32(c, d)],
-                    [vtrn2q_u32(a, b), vtrn2q_u32(c, d)],
-                );
+                let even_words = [vtrn1q_u32(a, b), vtrn1q_u32(c, d)];
+                let odd_words = [vtrn2q_u32(a, b), vtrn2q_u32(c, d)];
                 let [first, third] = transpose_word_pairs(even_words);
                 let [second, fourth] = transpose_word_pairs(odd_words);
                 (words[word_index], words[word_index + 1]) = (first, second);
@@ -144,7 +142,8 @@ impl LaneWords for WordVector {
 unsafe fn transpose_word_pairs([a, b]: [uint32x4_t; 2]) -> [WordVector; 2] {
     // SAFETY: guaranteed by the caller.
     unsafe {
-        let (a, b) = (vreinterpretq_u64_u32(a), vreinterpretq_u64_u32(b));
+        let a = vreinterpretq_u64_u32(a);
+        let b = vreinterpretq_u64_u32(b);
         [
             WordVector(vreinterpretq_u32_u64(vtrn1q_u64(a, b))),
             WordVector(vreinterpretq_u32_u64(vtrn2q_u64(a, b))),

@@ -31,10 +31,8 @@ pub(super) unsafe fn compress_and_fold_crc(
     let fold_constant_vector = _mm_set_epi64x(FOLD_CONSTANTS[1], FOLD_CONSTANTS[0]);
     // A CRC-64/NVME ends by inverting all bits. To continue from `previous_crc`, undo that
     // inversion and XOR the result into the first 8 bytes of the input.
-    let (mut crc_state, mut pending_initial_crc) = (
-        _mm_setzero_si128(),
-        _mm_set_epi64x(0, (!previous_crc).cast_signed()),
-    );
+    let mut crc_state = _mm_setzero_si128();
+    let mut pending_initial_crc = _mm_set_epi64x(0, (!previous_crc).cast_signed());
     for block in input.chunks_exact(BLOCK_BYTES) {
         // SAFETY: the MD5 code uses only portable instructions, and the block has 64 bytes.
         unsafe { advance::<Lanes<1>>(&mut lane_states, &[block.as_ptr(); LANES_MAX], 1) };

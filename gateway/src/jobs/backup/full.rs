@@ -25,7 +25,8 @@ impl FullBackupTask {
     where
         F: Future<Output = Result<BackupInfo, BackupError>> + Send + 'static,
     {
-        let (mut join_set, backup_number) = (JoinSet::new(), Arc::<AtomicU64>::default());
+        let mut join_set = JoinSet::new();
+        let backup_number = Arc::<AtomicU64>::default();
         join_set.spawn(run_backup(Arc::clone(&backup_number)));
         Self {
             join_set,

@@ -172,10 +172,8 @@ impl SchedulerTask {
             self.handle_backup_error(backup_number, backup_error);
         }
         let backups = &series_status.backup_series.backups;
-        let (newest_number, can_take_incremental) = (
-            backups.newest().map(|backup| backup.number),
-            self.can_take_incremental(series_status),
-        );
+        let newest_number = backups.newest().map(|backup| backup.number);
+        let can_take_incremental = self.can_take_incremental(series_status);
         if can_take_incremental && self.observed_backups.is_backup_due(backups, Instant::now()) {
             match self.gateway.back_up_incremental(series_status).await {
                 Ok(Some(_)) => {}
@@ -213,7 +211,8 @@ impl SchedulerTask {
             Err(_) => false,
         };
         if needs_full_backup && self.observed_backups.is_backoff_over(Instant::now()) {
-            let (gateway, retention) = (self.gateway.clone(), self.retention);
+            let gateway = self.gateway.clone();
+            let retention = self.retention;
             self.full_backup =
                 FullBackupTask::start(can_take_incremental, |backup_number_out| async move {
                     let series_status = SeriesStatus::read(&gateway, retention).await?;
@@ -252,7 +251,8 @@ impl SchedulerTask {
     /// A failed backup attempt also creates a hold. If no backup has ever completed, that hold is
     /// released after the same period.
     async fn update_backup_hold(&mut self, series_status: &SeriesStatus) {
-        let (now, backups) = (Instant::now(), &series_status.backup_series.backups);
+        let now = Instant::now();
+        let backups = &series_status.backup_series.backups;
         let is_newest_recent = self.observed_backups.is_newest_backup_recent(now);
         let is_in_progress = self.observed_backups.is_backup_in_progress(backups, now)
             || self.observed_backups.is_full_backup_in_progress(
@@ -311,8 +311,9 @@ impl SchedulerTask {
 
 impl ObservedBackups {
     fn new(backup_interval: Duration, now: Instant) -> Self {
-        let (last_started_backup, newest_complete_backup, last_started_full_backup) =
-            ((0, now), (0, now), (0, now));
+        let last_started_backup = (0, now);
+        let newest_complete_backup = (0, now);
+        let last_started_full_backup = (0, now);
         Self {
             backup_interval,
             last_started_backup,
@@ -439,10 +440,8 @@ mod tests {
     fn timeout_for_another_gateways_backup_scales_with_its_size() {
         let start_time = Instant::now();
         for (backup_bytes, hours) in [(1 << 20, 0), (100 << 30, 1)] {
-            let (backups, mut observed_backups) = (
-                test_catalog(5, backup_bytes),
-                ObservedBackups::new(BACKUP_INTERVAL, start_time),
-            );
+            let backups = test_catalog(5, backup_bytes);
+            let mut observed_backups = ObservedBackups::new(BACKUP_INTERVAL, start_time);
             observed_backups.observe_backups(&backups, start_time);
             assert!(!observed_backups.is_backup_due(&backups, start_time));
             assert!(

@@ -160,7 +160,8 @@ impl DeliveryTask {
             let page = read_event_page(&metadata, group_id, "", 0).await?;
             Ok::<_, MetadataError>((group_id, page.backlogs))
         });
-        let (mut pending_backlogs, mut last_error) = (BTreeMap::new(), None);
+        let mut pending_backlogs = BTreeMap::new();
+        let mut last_error = None;
         for result in join_all(backlog_queries).await {
             match result {
                 Ok((group_id, backlogs)) => {
@@ -242,10 +243,8 @@ impl DeliveryTask {
             return;
         }
         state.is_attempt_running = true;
-        let (gateway, delivered_out_of_order) = (
-            self.gateway.clone(),
-            std::mem::take(&mut state.delivered_out_of_order),
-        );
+        let gateway = self.gateway.clone();
+        let delivered_out_of_order = std::mem::take(&mut state.delivered_out_of_order);
         let rejected_events = std::mem::take(&mut state.rejected_events);
         self.page_deliveries.spawn(async move {
             let worker = PageWorker {
@@ -439,10 +438,8 @@ impl PageWorker<'_> {
         events: Vec<&Event>,
         rejected_events: &RejectedEvents,
     ) -> LaneOutcome {
-        let (event_targets, counters): (&EventTargets, &Arc<GatewayCounters>) = (
-            &self.gateway.state.event_targets,
-            &self.gateway.state.counters,
-        );
+        let event_targets: &EventTargets = &self.gateway.state.event_targets;
+        let counters: &Arc<GatewayCounters> = &self.gateway.state.counters;
         let mut outcome = LaneOutcome::default();
         for event in events {
             let bucket_and_key =
@@ -492,8 +489,8 @@ impl PageWorker<'_> {
             events.iter().map(|event| event.number).collect(),
         )
         .await?;
-        let (is_page_full, delivered_out_of_order) =
-            (events.len() == EVENTS_PER_PAGE as usize, BTreeSet::new());
+        let is_page_full = events.len() == EVENTS_PER_PAGE as usize;
+        let delivered_out_of_order = BTreeSet::new();
         Ok(PageOutcome {
             delivered_below,
             delivered_out_of_order,

@@ -146,8 +146,9 @@ impl<'a> DailyScan<'a> {
                 VersionListEntry::Version(entry) => Some(entry),
                 VersionListEntry::CommonPrefix(_) => None,
             });
-            let (mut row_count, mut expired_versions, mut last_complete_key) =
-                (0, Vec::new(), None);
+            let mut row_count = 0;
+            let mut expired_versions = Vec::new();
+            let mut last_complete_key = None;
             for entry in entries {
                 if let Some((key, _)) = list_marker.take().filter(|(key, _)| *key != entry.key) {
                     last_complete_key = Some(key);
@@ -190,7 +191,8 @@ impl<'a> DailyScan<'a> {
         let mut list_marker: Option<(String, Option<UploadId>)> = None;
         loop {
             let limit = LIST_KEYS_MAX as u32;
-            let (bucket, prefix) = (bucket_with_rules.bucket.id, prefix.to_owned());
+            let bucket = bucket_with_rules.bucket.id;
+            let prefix = prefix.to_owned();
             let (response, query_time) = self
                 .query_with_latency(IndexQuery::Uploads {
                     bucket,
@@ -206,11 +208,9 @@ impl<'a> DailyScan<'a> {
             list_marker = uploads
                 .last()
                 .map(|last_upload| (last_upload.key.clone(), Some(last_upload.upload)));
-            let (row_count, day_length, now_ms) = (
-                uploads.len() as u64,
-                self.scanner.day_length,
-                self.cluster_now_ms,
-            );
+            let row_count = uploads.len() as u64;
+            let day_length = self.scanner.day_length;
+            let now_ms = self.cluster_now_ms;
             let is_expired = |upload: &UploadView| {
                 let expiry = bucket_with_rules.lifecycle_config.upload_expiry(
                     &upload.key,
@@ -257,7 +257,9 @@ impl<'a> DailyScan<'a> {
         row_count: u64,
         query_time: Duration,
     ) -> Result<(), ScanError> {
-        let (started_at, scanner, now_ms) = (Instant::now(), self.scanner, self.cluster_now_ms);
+        let started_at = Instant::now();
+        let scanner = self.scanner;
+        let now_ms = self.cluster_now_ms;
         let has_removals = !expired_items.is_empty();
         let removals_future = futures::stream::iter(expired_items)
             .map(|expired_item| scanner.remove_expired(bucket_with_rules, expired_item, now_ms))

@@ -96,7 +96,8 @@ impl Link {
             let sent_at = Instant::now();
             request_table.last_used_at = sent_at.into_std();
             request_table.last_request_id = request_table.last_request_id.wrapping_add(1);
-            let (request_id, inbox) = (request_table.last_request_id, inbox.clone());
+            let request_id = request_table.last_request_id;
+            let inbox = inbox.clone();
             let delivery = PendingDelivery {
                 inbox,
                 tag,

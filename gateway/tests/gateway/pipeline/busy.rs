@@ -48,7 +48,8 @@ impl MockNode {
         let fetch_count = Arc::<AtomicUsize>::default();
         let task_fetch_count = Arc::clone(&fetch_count);
         let accept_task = tokio::spawn(async move {
-            let (_domain, mut connection_tasks) = (domain, JoinSet::new());
+            let _domain = domain;
+            let mut connection_tasks = JoinSet::new();
             while let Ok(incoming) = listener.accept().await {
                 let handshake_data = incoming.private_data().to_vec();
                 if let Ok(connection) = incoming.accept(handshake_data).await {
@@ -144,7 +145,8 @@ async fn busy_nodes_are_retried_with_backoff_while_waiting_for_late_shards() {
     let gateway = cluster.start_gateway_with(config).await;
     let body = pseudo_random_bytes(1, 10 << 20);
     put(&gateway, "object", body.clone()).await.unwrap();
-    let (mut busy_nodes, mut silent_nodes) = (Vec::new(), Vec::new());
+    let mut busy_nodes = Vec::new();
+    let mut silent_nodes = Vec::new();
     for node_id in 0..8 {
         cluster.stop_node(node_id).await;
         let (behaviour, mock_nodes) = if node_id < 4 {

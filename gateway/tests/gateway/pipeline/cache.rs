@@ -28,10 +28,8 @@ fn cache_hits(gateway: &Gateway) -> u64 {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replaced_version_is_never_served_from_cache() {
     let cluster = Cluster::start(14, 1).await;
-    let (first_gateway, second_gateway) = (
-        start_caching_gateway(&cluster).await,
-        start_caching_gateway(&cluster).await,
-    );
+    let first_gateway = start_caching_gateway(&cluster).await;
+    let second_gateway = start_caching_gateway(&cluster).await;
     let key = ObjectKey::new("hot").unwrap();
     for seed in 0..12 {
         // Keep the object's length constant, and overwrite the object through each gateway in turn.
@@ -120,7 +118,8 @@ async fn cache_hit_works_with_all_nodes_down_and_reports_cache_as_transport() {
         cluster.stop_node(node_id).await;
     }
     for size in object_sizes {
-        let (key, body) = (size.to_string(), pseudo_random_bytes(size as u64, size));
+        let key = size.to_string();
+        let body = pseudo_random_bytes(size as u64, size);
         assert_reads_back(&gateway, &key, &body).await;
         let last_bytes = read(&gateway, &key, ReadRange::Suffix(1000)).await.unwrap();
         assert!(last_bytes == body[size.saturating_sub(1000)..]);
@@ -180,7 +179,8 @@ async fn concurrent_readers_share_work_and_never_see_old_version() {
         .unwrap();
     let acknowledged_version = Arc::new(AtomicU64::new(0));
     let reader_tasks = (0..READER_COUNT).map(|_| {
-        let (gateway, acknowledged_version) = (gateway.clone(), acknowledged_version.clone());
+        let gateway = gateway.clone();
+        let acknowledged_version = acknowledged_version.clone();
         tokio::spawn(async move {
             for _ in 0..10 {
                 let min_version = acknowledged_version.load(Ordering::SeqCst);

@@ -71,7 +71,9 @@ impl EncryptedUpload {
         let upload_id_cell = Mutex::new(None);
         let make_create_command = |bucket: &AuthorizedBucket, command_id: CommandId| {
             *upload_id_cell.lock().unwrap() = Some(UploadId(command_id));
-            let (bucket, object_key, headers) = (bucket.id, object_key.clone(), Headers::default());
+            let bucket = bucket.id;
+            let object_key = object_key.clone();
+            let headers = Headers::default();
             IndexCommand::CreateUpload {
                 bucket,
                 key: object_key,
@@ -141,8 +143,9 @@ impl EncryptedUpload {
             let new_version = bucket
                 .new_version_params(&self.object_key, attributes.clone(), 1)
                 .unwrap();
-            let (bucket, key, precondition) =
-                (bucket.id, self.object_key.clone(), Precondition::None);
+            let bucket = bucket.id;
+            let key = self.object_key.clone();
+            let precondition = Precondition::None;
             IndexCommand::CompleteVersionedUpload {
                 bucket,
                 key,
@@ -281,7 +284,8 @@ async fn all_sizes_and_boundary_ranges_read_back() {
     // The second pass runs with four nodes down, so that shards must be reconstructed.
     for is_degraded in [false, true] {
         for size in &sizes {
-            let (key, body) = (size.to_string(), pseudo_random_bytes(*size as u64, *size));
+            let key = size.to_string();
+            let body = pseudo_random_bytes(*size as u64, *size);
             assert_reads_back(&gateway, &key, &data_key, &body).await;
             let boundary_offsets = [
                 0,
@@ -444,15 +448,11 @@ async fn small_encrypted_and_unencrypted_objects_share_stripes() {
         262_144,
     ];
     let put_tasks = (0..64_u64).map(|object_number| {
-        let (gateway, size) = (
-            gateway.clone(),
-            object_sizes[object_number as usize % object_sizes.len()],
-        );
+        let gateway = gateway.clone();
+        let size = object_sizes[object_number as usize % object_sizes.len()];
         tokio::spawn(async move {
-            let (key, body) = (
-                format!("object-{object_number}"),
-                pseudo_random_bytes(object_number, size),
-            );
+            let key = format!("object-{object_number}");
+            let body = pseudo_random_bytes(object_number, size);
             if object_number % 3 == 0 {
                 put(&gateway, &key, body.clone()).await.unwrap();
                 return (key, body, None);
@@ -473,7 +473,8 @@ async fn small_encrypted_and_unencrypted_objects_share_stripes() {
                 == body,
             "{key}"
         );
-        let (start, end) = (body.len() / 3, body.len() / 2 + 1);
+        let start = body.len() / 3;
+        let end = body.len() / 2 + 1;
         let range = ReadRange::From(start as u64, Some(end as u64));
         assert!(
             read_decrypted(&gateway, &key, data_key.as_ref(), range)
@@ -506,10 +507,8 @@ fn count_occurrences_on_disks(cluster: &Cluster, text: &[u8]) -> usize {
 async fn node_disks_hold_no_plaintext() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.start_gateway().await;
-    let (secret_text, public_text) = (
-        b"nobody but the client knows this",
-        b"whoever has the disk reads this!",
-    );
+    let secret_text = b"nobody but the client knows this";
+    let public_text = b"whoever has the disk reads this!";
     let data_key = DataKey::random();
     for (key, size) in [("small", 5000), ("large", 11 * MIB)] {
         store_encrypted(
@@ -552,7 +551,8 @@ async fn slow_uploads_use_smaller_stripes_and_leave_memory_for_others() {
     let gateway = cluster.start_gateway_with(config).await;
     let data_key = DataKey::random();
     let slow_upload_tasks = (0..2).map(|upload_number| {
-        let (gateway, data_key) = (gateway.clone(), data_key.clone());
+        let gateway = gateway.clone();
+        let data_key = data_key.clone();
         tokio::spawn(async move {
             let upload =
                 EncryptedUpload::create(&gateway, &format!("slow-{upload_number}"), &data_key)
@@ -601,7 +601,8 @@ async fn readers_that_pause_leave_memory_for_others_and_finish() {
     config.pool_bytes = 36 * MIB;
     config.memory_timeout = Duration::from_secs(60);
     let gateway = cluster.start_gateway_with(config).await;
-    let (data_key, body) = (DataKey::random(), pseudo_random_bytes(1, 25 * MIB));
+    let data_key = DataKey::random();
+    let body = pseudo_random_bytes(1, 25 * MIB);
     store_encrypted(&gateway, "object", &data_key, std::slice::from_ref(&body)).await;
     let key = ObjectKey::new("object").unwrap();
     let mut paused_readers = Vec::new();
@@ -657,7 +658,8 @@ async fn cache_holds_ciphertext() {
         cluster.stop_node(node_id).await;
     }
     for size in object_sizes {
-        let (key, body) = (size.to_string(), pseudo_random_bytes(size as u64, size));
+        let key = size.to_string();
+        let body = pseudo_random_bytes(size as u64, size);
         assert_reads_back(&gateway, &key, &data_key, &body).await;
         let last_bytes = read_decrypted(&gateway, &key, Some(&data_key), ReadRange::Suffix(1000))
             .await

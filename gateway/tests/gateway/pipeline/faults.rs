@@ -59,7 +59,8 @@ async fn reads_and_full_redundancy_writes_succeed_with_four_dead_nodes() {
     let started_at = Instant::now();
     for (key, body) in &keys_and_bodies {
         assert_reads_back(&gateway, key, body).await;
-        let (middle_offset, size) = (body.len() as u64 / 2, body.len() as u64);
+        let middle_offset = body.len() as u64 / 2;
+        let size = body.len() as u64;
         let range_data = read(
             &gateway,
             key,
@@ -198,7 +199,8 @@ async fn shard_awaiting_rebalance_is_read_from_its_old_disk_without_delay() {
             }
         }
     }
-    let (cluster_map, stripe_rows) = (gateway.metadata().map(), cluster.stripe_rows().await);
+    let cluster_map = gateway.metadata().map();
+    let stripe_rows = cluster.stripe_rows().await;
     let has_shard_to_move = |row: &StripeRow| {
         let mut data_shards = ShardIndex::all().take(10);
         data_shards
@@ -456,7 +458,8 @@ async fn four_hung_nodes_do_not_block_requests() {
         started_at.elapsed(),
         gateway.counters()
     );
-    let (cluster_map, stripe_rows) = (gateway.metadata().map(), cluster.stripe_rows().await);
+    let cluster_map = gateway.metadata().map();
+    let stripe_rows = cluster.stripe_rows().await;
     for row in stripe_rows.iter().filter(|row| row.data_bytes == 5000) {
         for shard_index in row.shards() {
             let is_home_disk_hung =
@@ -700,10 +703,8 @@ async fn shared_read_survives_timeout_started_by_a_cancelled_reader() {
     let mut config = cluster.gateway_config();
     config.read_timeout = Duration::from_secs(4);
     let gateway = cluster.start_gateway_with(config).await;
-    let (key, body) = (
-        ObjectKey::new("object").unwrap(),
-        pseudo_random_bytes(1, 20 * MIB),
-    );
+    let key = ObjectKey::new("object").unwrap();
+    let body = pseudo_random_bytes(1, 20 * MIB);
     put(&gateway, "object", body.clone()).await.unwrap();
     damage_four_disks(&cluster);
     // Slow down all disk reads, including those of the second stripe and of the parity shards
@@ -767,7 +768,9 @@ async fn fetched_data_is_delivered_while_metadata_is_down() {
             headers: Headers::default(),
             body: tenfour_types::Body::Extents(extents.clone()),
         };
-        let (bucket, key, precondition) = (bucket.id, key.clone(), Precondition::None);
+        let bucket = bucket.id;
+        let key = key.clone();
+        let precondition = Precondition::None;
         IndexCommand::PutObject {
             bucket,
             key,

@@ -96,10 +96,8 @@ async fn etag_is_md5_under_concurrency() {
             .chain(&object_sizes)
             .enumerate()
             .map(|(seed, object_size)| {
-                let (gateway, body) = (
-                    gateway.clone(),
-                    pseudo_random_bytes(seed as u64, *object_size),
-                );
+                let gateway = gateway.clone();
+                let body = pseudo_random_bytes(seed as u64, *object_size);
                 tokio::spawn(async move {
                     let expected_etag = ETag {
                         md5: md5(&body),
@@ -255,8 +253,8 @@ async fn ranges_return_the_right_bytes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_are_immediately_visible_through_other_gateway() {
     let cluster = Cluster::start(14, 3).await;
-    let (first_gateway, second_gateway) =
-        (cluster.start_gateway().await, cluster.start_gateway().await);
+    let first_gateway = cluster.start_gateway().await;
+    let second_gateway = cluster.start_gateway().await;
     for seed in 0..20 {
         let (writing_gateway, reading_gateway) = if seed % 2 == 0 {
             (&first_gateway, &second_gateway)
@@ -447,7 +445,9 @@ async fn parts_become_one_object_and_can_be_read_individually() {
     let captured_upload_id = std::sync::Mutex::new(None);
     let make_create_command = |bucket: &AuthorizedBucket, command_id: CommandId| {
         *captured_upload_id.lock().unwrap() = Some(UploadId(command_id));
-        let (bucket, key, headers) = (bucket.id, key.clone(), Headers::default());
+        let bucket = bucket.id;
+        let key = key.clone();
+        let headers = Headers::default();
         IndexCommand::CreateUpload {
             bucket,
             key,
@@ -516,7 +516,9 @@ async fn parts_become_one_object_and_can_be_read_individually() {
                 parts: parts.clone(),
             },
         };
-        let (bucket_id, key, precondition) = (bucket.id, key.clone(), Precondition::None);
+        let bucket_id = bucket.id;
+        let key = key.clone();
+        let precondition = Precondition::None;
         IndexCommand::CompleteUpload {
             bucket: bucket_id,
             key,

@@ -47,8 +47,8 @@ impl NetworkLink {
         listener.set_nonblocking(true).unwrap();
         let endpoint = Endpoint::Tcp(listener.local_addr().unwrap()).to_string();
         let listener = TcpListener::from_std(listener).unwrap();
-        let (state_rx, connection_count) =
-            (self.state_tx.subscribe(), self.connection_count.clone());
+        let state_rx = self.state_tx.subscribe();
+        let connection_count = self.connection_count.clone();
         tokio::spawn(async move {
             while let Ok((gateway_stream, _)) = listener.accept().await {
                 if *state_rx.borrow() != LinkState::Cut {

@@ -39,7 +39,8 @@ async fn set_tolerated_node_losses(cluster: &Cluster, node_losses: u8) {
                 let all_slots = placement_group_ids.flat_map(|placement_group_id| {
                     ShardIndex::all().map(move |shard_index| (placement_group_id, shard_index))
                 });
-                let (epoch, slots) = (cluster_map.epoch, all_slots.collect());
+                let epoch = cluster_map.epoch;
+                let slots = all_slots.collect();
                 cluster
                     .run_cluster_command(ClusterCommand::SlotsRepaired { disk, epoch, slots })
                     .await;
@@ -63,10 +64,8 @@ async fn small_object_alone_in_its_stripe_has_five_shards_and_survives_losing_fo
         .map(|disk_status| disk_status.used_bytes)
         .sum();
     assert_eq!((cluster.shard_count(), used_bytes), (5, 20 << 10));
-    let (stripe_row, cluster_map) = (
-        cluster.stripe_rows().await.remove(0),
-        gateway.metadata().map(),
-    );
+    let stripe_row = cluster.stripe_rows().await.remove(0);
+    let cluster_map = gateway.metadata().map();
     for shard_index in stripe_row.shards().take(4) {
         cluster
             .stop_node(
@@ -134,10 +133,8 @@ async fn slow_reader_and_handle_keep_working_after_object_is_restriped() {
             ..cluster.gateway_config()
         })
         .await;
-    let (key, body) = (
-        ObjectKey::new("large").unwrap(),
-        pseudo_random_bytes(1, 21 * MIB),
-    );
+    let key = ObjectKey::new("large").unwrap();
+    let body = pseudo_random_bytes(1, 21 * MIB);
     put(&gateway, key.as_str(), body.clone()).await.unwrap();
     let mut reader = gateway
         .get(&AllowAll, &key, ReadRange::All)
@@ -188,8 +185,8 @@ async fn slow_reader_and_handle_keep_working_after_object_is_restriped() {
     }
     assert!(received_data == body);
 
-    let (mut reader, mut received_data) =
-        (pinned_object.read((5, body.len() as u64)).0, Vec::new());
+    let mut reader = pinned_object.read((5, body.len() as u64)).0;
+    let mut received_data = Vec::new();
     while let Some(bytes) = reader.next().await {
         received_data.extend_from_slice(&bytes.unwrap());
     }

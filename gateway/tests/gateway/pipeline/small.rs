@@ -25,7 +25,9 @@ const IMAGE_BYTES: usize = 100 << 10;
 
 async fn put_all_concurrently(gateway: &Gateway, objects: &[(String, Vec<u8>)]) {
     let put_tasks = objects.iter().map(|(key, body)| {
-        let (gateway, key, body) = (gateway.clone(), key.clone(), body.clone());
+        let gateway = gateway.clone();
+        let key = key.clone();
+        let body = body.clone();
         tokio::spawn(async move {
             gateway
                 .put(
@@ -85,7 +87,8 @@ async fn delete_object(gateway: &Gateway, key: &str) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_objects_share_stripes_and_stay_independent() {
     let mut cluster = Cluster::start(14, 1).await;
-    let (gateway, other_gateway) = (cluster.start_gateway().await, cluster.start_gateway().await);
+    let gateway = cluster.start_gateway().await;
+    let other_gateway = cluster.start_gateway().await;
     let objects: Vec<(String, Vec<u8>)> = (0..96)
         .map(|number| {
             (
@@ -95,10 +98,8 @@ async fn concurrent_objects_share_stripes_and_stay_independent() {
         })
         .collect();
     put_all_concurrently(&gateway, &objects).await;
-    let (stripe_counter, shared_stripe_counter) = (
-        &gateway.counters().durable_stripes,
-        &gateway.counters().shared_stripes,
-    );
+    let stripe_counter = &gateway.counters().durable_stripes;
+    let shared_stripe_counter = &gateway.counters().shared_stripes;
     assert!(shared_stripe_counter.load(Ordering::Relaxed) > 0);
     assert!(
         stripe_counter.load(Ordering::Relaxed) < 48,
@@ -114,7 +115,8 @@ async fn concurrent_objects_share_stripes_and_stay_independent() {
     );
     for (key, body) in &objects {
         assert_reads_back(&other_gateway, key, body).await;
-        let (start, end) = (body.len() / 3, body.len() / 2 + 1);
+        let start = body.len() / 3;
+        let end = body.len() / 2 + 1;
         let range = ReadRange::From(start as u64, Some(end as u64));
         assert!(
             read(&gateway, key, range).await.unwrap() == body[start..end],
@@ -158,10 +160,8 @@ async fn failing_or_slow_clients_do_not_block_others() {
         headers: tenfour_types::Headers::default(),
         precondition: Precondition::Present,
     };
-    let (mut rejected_body, mut truncated_body) = (
-        TestBody::new(pseudo_random_bytes(2, 4096)),
-        TestBody::new(pseudo_random_bytes(3, 4096)).truncated(1),
-    );
+    let mut rejected_body = TestBody::new(pseudo_random_bytes(2, 4096));
+    let mut truncated_body = TestBody::new(pseudo_random_bytes(3, 4096)).truncated(1);
     let mut bad_md5_body = TestBody::new(pseudo_random_bytes(4, 4096));
     bad_md5_body.declared_md5 = Some([0; 16]);
     let mut cancelled_body = TestBody::new(pseudo_random_bytes(5, 4096));
@@ -254,7 +254,8 @@ async fn packed_objects_use_little_disk_and_few_nodes() {
         images.len()
     );
 
-    let (fetch_totals_before, (key, image)) = (fetched_shards_and_bytes(&gateway), &images[40]);
+    let fetch_totals_before = fetched_shards_and_bytes(&gateway);
+    let (key, image) = &images[40];
     let one_byte_range = ReadRange::From(50_000, Some(50_001));
     assert!(read(&gateway, key, one_byte_range).await.unwrap() == image[50_000..50_001]);
     let fetch_totals_after = fetched_shards_and_bytes(&gateway);
@@ -336,7 +337,8 @@ async fn stalled_small_object_uploads_do_not_block_other_puts() {
     // Together, these uploads exceed the memory budget for small objects.
     let slow_put_tasks: Vec<_> = (0..300)
         .map(|number| {
-            let (gateway, mut body) = (gateway.clone(), TestBody::new(body.clone()));
+            let gateway = gateway.clone();
+            let mut body = TestBody::new(body.clone());
             body.delay_per_read = Some(Duration::from_secs(600));
             tokio::spawn(async move {
                 gateway

@@ -55,11 +55,9 @@ impl ModelServer {
         let server = Server::bind(Arc::new(model.clone()), config, admin_config)
             .await
             .unwrap();
-        let (address, token_service, connection_shortage_signal) = (
-            server.local_addr(),
-            server.rdma_token_service(),
-            server.connection_shortage(),
-        );
+        let address = server.local_addr();
+        let token_service = server.rdma_token_service();
+        let connection_shortage_signal = server.connection_shortage();
         let (stop_tx, stop_rx) = oneshot::channel::<()>();
         let server_task = tokio::spawn(server.run(async move {
             let _ = stop_rx.await;

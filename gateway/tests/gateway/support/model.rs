@@ -150,7 +150,8 @@ impl ModelState {
                 "the manifest of a completed upload must list parts".into(),
             ));
         };
-        let (mut bytes, mut part_sizes) = (Vec::new(), Vec::new());
+        let mut bytes = Vec::new();
+        let mut part_sizes = Vec::new();
         for part in parts {
             let stored_part = upload
                 .parts
@@ -226,11 +227,9 @@ impl Model {
         let mut state = self.state.lock();
         let command_id = state.next_command_id();
         let modified_ms = tenfour_ops::now_ms();
-        let (etag, checksums, size) = (
-            body_summary.etag,
-            body_summary.checksums.clone(),
-            bytes.len() as u64,
-        );
+        let etag = body_summary.etag;
+        let checksums = body_summary.checksums.clone();
+        let size = bytes.len() as u64;
         match destination {
             WriteDestination::Object {
                 key,
@@ -618,8 +617,9 @@ impl Backend for Model {
             .part_sizes
             .as_ref()
             .map(|part_sizes| part_sizes.len() as u32);
-        let (manifest, attributes, transports) =
-            (object.manifest, object.attributes, TransportSet::default());
+        let manifest = object.manifest;
+        let attributes = object.attributes;
+        let transports = TransportSet::default();
         Ok(OpenObject {
             manifest,
             attributes,
@@ -725,7 +725,8 @@ impl Backend for Model {
 
     async fn list(&self, request: ListRequest) -> Result<(ConfigVersion, ListPage), OpError> {
         let state = self.state.lock();
-        let (mut page, mut seen_keys_and_prefixes) = (ListPage::default(), BTreeSet::new());
+        let mut page = ListPage::default();
+        let mut seen_keys_and_prefixes = BTreeSet::new();
         for ((_, key), object) in state
             .objects
             .iter()

@@ -57,7 +57,8 @@ impl RdmaTestServer {
         let (dir, mut config) = temp_config();
         configure(&mut config);
         let server = RdmaServer::bind(Arc::new(backend), config).await.unwrap();
-        let (endpoints, status) = (server.endpoints(), server.status());
+        let endpoints = server.endpoints();
+        let status = server.status();
         let mut endpoints = endpoints.into_iter();
         let [shm_endpoint, tcp_endpoint] = [(); 2].map(|()| endpoints.next().unwrap());
         let verbs_endpoint = endpoints.next();
@@ -292,10 +293,8 @@ impl RawClient {
             None => panic!("the gateway disconnected during login"),
         }
         let session_keys = secrets.session_keys();
-        let (frame_signer, frame_verifier) = (
-            FrameSigner::new(session_keys.to_gateway),
-            FrameVerifier::new(session_keys.to_client),
-        );
+        let frame_signer = FrameSigner::new(session_keys.to_gateway);
+        let frame_verifier = FrameVerifier::new(session_keys.to_client);
         let welcome = Welcome {
             slots: Vec::new(),
             requests_max: 0,

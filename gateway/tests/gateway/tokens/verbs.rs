@@ -364,7 +364,8 @@ async fn ranges_checksums_preconditions_and_multipart_work_over_rdma() {
         // The gateway writes the requested range at offset 0 of the client's buffer, wherever the
         // range lies in the object.
         for range in [10..20, 1_000_000..2_500_000, 2_999_990..3_000_000] {
-            let (start, end) = (range.start as usize, range.end as usize);
+            let start = range.start as usize;
+            let end = range.end as usize;
             let buffer = client.buffer(end - start).await.unwrap();
             let get_result = connection
                 .get_object("photos", "k", buffer, Some(range.clone()))
@@ -722,10 +723,8 @@ async fn error_response_waits_for_rdma_operations_in_flight() {
     with_timeout(async {
         let server = start(base_token_config()).await;
         let bytes = pseudo_random_bytes(11, 1_200_000);
-        let (failing_read_path, failing_write_path) = (
-            format!("/photos/k{READ_FAILS_SUFFIX}"),
-            format!("/photos/k{WRITE_TIMES_OUT_SUFFIX}"),
-        );
+        let failing_read_path = format!("/photos/k{READ_FAILS_SUFFIX}");
+let failing_write_path = format!("/photos/k{WRITE_TIMES_OUT_SUFFIX}");
         send_ok(
             TestRequest::new("PUT", &failing_read_path, ALICE).body(bytes.clone()),
             &server,
@@ -744,7 +743,8 @@ async fn error_response_waits_for_rdma_operations_in_flight() {
                 .map(ExposedMemory::remote_address)
                 .or(read_grant.as_ref().map(ExposedMemory::remote_address))
                 .unwrap();
-            let (session_id, size) = (connect_response.session, bytes.len() as u64);
+            let session_id = connect_response.session;
+let size = bytes.len() as u64;
             let token = RcToken {
                 session: session_id,
                 address: remote_address.address,
@@ -755,7 +755,8 @@ async fn error_response_waits_for_rdma_operations_in_flight() {
                 let request = TestRequest::new(method, path, ALICE).header("content-length", "0");
                 request.header(TOKEN_HEADER, &token.to_string())
             };
-            let (failing_request, address) = (build_request(path), server.address);
+            let failing_request = build_request(path);
+let address = server.address;
             let request_task = tokio::spawn(async move { failing_request.send(address).await });
             tokio::time::sleep(Duration::from_millis(300) * init_time_scale()).await;
             assert!(
@@ -763,11 +764,9 @@ async fn error_response_waits_for_rdma_operations_in_flight() {
                 "{method}: the gateway responded while its RDMA operations were still in flight"
             );
             let QueuePairAddress { port, lid, .. } = queue_pair.local_address();
-            let (queue_pair_number, gid, psn) = (
-                connect_response.queue_pair.number,
-                connect_response.queue_pair.gid,
-                connect_response.psn.get(),
-            );
+            let queue_pair_number = connect_response.queue_pair.number;
+let gid = connect_response.queue_pair.gid;
+let psn = connect_response.psn.get();
             queue_pair.connect(QueuePairAddress {
                 number: queue_pair_number,
                 gid,
@@ -800,7 +799,8 @@ async fn error_response_waits_for_rdma_operations_in_flight() {
 }
 
 fn open_raw_domain() -> ForeignDomain {
-    let (domain_name, tunables) = ("by-hand".to_owned(), Tunables::default());
+    let domain_name = "by-hand".to_owned();
+    let tunables = Tunables::default();
     ForeignDomain::open(ForeignConfig {
         name: domain_name,
         pool_bytes: 4 << 20,
@@ -1025,7 +1025,8 @@ async fn write_grant_covers_only_its_own_transfer_and_range() {
         // A transfer that follows the protocol stores the object. The gateway then revokes the
         // client's write access.
         let transfer = PreparedTransfer::prepare(&server, &client, "/photos/k", size).await;
-        let (ready_request, address) = (transfer.ready_request("0000c00c"), server.address);
+        let ready_request = transfer.ready_request("0000c00c");
+        let address = server.address;
         let request_task = tokio::spawn(async move { ready_request.send(address).await });
         tokio::time::sleep(Duration::from_millis(100) * init_time_scale()).await;
         transfer
@@ -1067,7 +1068,8 @@ async fn prepared_transfer_uses_bucket_encryption() {
         let server = create_photos_bucket(ModelServer::start_with_model(model, config).await).await;
         let client = open_client(server.address, ALICE, 4 << 20);
         let transfer = PreparedTransfer::prepare(&server, &client, "/photos/k", 8192).await;
-        let (ready_request, address) = (transfer.ready_request("0000c00c"), server.address);
+        let ready_request = transfer.ready_request("0000c00c");
+        let address = server.address;
         let request_task = tokio::spawn(async move { ready_request.send(address).await });
         tokio::time::sleep(Duration::from_millis(100) * init_time_scale()).await;
         transfer
@@ -1094,10 +1096,8 @@ async fn sessions_are_private_to_their_user_and_limited_in_count_and_memory() {
         (config.max_sessions, config.memory_bytes) = (4, 2 << 20);
         let server = start(config).await;
         send_ok(TestRequest::new("PUT", "/bobs", BOB), &server).await;
-        let (alice_client, bob_client) = (
-            open_client(server.address, ALICE, 4 << 20),
-            open_client(server.address, BOB, 4 << 20),
-        );
+        let alice_client = open_client(server.address, ALICE, 4 << 20);
+        let bob_client = open_client(server.address, BOB, 4 << 20);
         let connection = alice_client.connect().await.unwrap();
         let body = copy_to_registered_buffer(&alice_client, &pseudo_random_bytes(6, 4096)).await;
         let grant = connection.pair().expose_for_read(body.clone()).unwrap();

@@ -140,7 +140,8 @@ fn copies_both_ways_and_hashes_on_device() {
 #[ignore = "needs the mock driver; run by runs_against_mock_driver"]
 fn non_device_memory_is_rejected() {
     let devices = CudaDevices::default();
-    let (allocation, host_buffer) = (DeviceAllocation::new(10_000), vec![0_u8; 100]);
+    let allocation = DeviceAllocation::new(10_000);
+    let host_buffer = vec![0_u8; 100];
     let start_address = allocation.start_address;
     let pinned_memory = PinnedMemory::new(&allocation.context, 100).unwrap();
     let region_error = |range: BorrowedRange| devices.region(range).unwrap_err();

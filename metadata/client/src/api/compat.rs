@@ -123,7 +123,8 @@ mod tests {
 
     #[test]
     fn level_one_encoding_is_compatible_both_ways() {
-        let (node, epoch) = (NodeId(7), Epoch(300));
+        let node = NodeId(7);
+        let epoch = Epoch(300);
         let level_1_heartbeat = Heartbeat {
             node,
             epoch,

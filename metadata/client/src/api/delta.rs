@@ -46,10 +46,12 @@ impl Delta {
         let offset_by_old_window: HashMap<&[u8], usize> = old_windows
             .map(|(window_index, window)| (window, window_index * WINDOW_BYTES))
             .collect();
-        let (mut ops, mut pending_literal) = (Vec::new(), Vec::new());
+        let mut ops = Vec::new();
+        let mut pending_literal = Vec::new();
         // `expected_offset` is where the next match starts in `old_bytes` if no bytes were inserted
         // or removed. That offset is tried first.
-        let (mut remaining_new_bytes, mut expected_offset) = (new_bytes, 0);
+        let mut remaining_new_bytes = new_bytes;
+        let mut expected_offset = 0;
         while let Some((first_byte, tail)) = remaining_new_bytes.split_first() {
             let match_offset: Option<usize> =
                 if common_prefix_len(old_bytes, expected_offset, remaining_new_bytes)

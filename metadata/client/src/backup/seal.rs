@@ -203,7 +203,8 @@ mod tests {
                 .seal(stripe(1), &[0; 64])
                 .unwrap()
         };
-        let (first_ciphertext, second_ciphertext) = (seal_chunk(), seal_chunk());
+        let first_ciphertext = seal_chunk();
+        let second_ciphertext = seal_chunk();
         assert!(
             first_ciphertext[HEADER_BYTES..]
                 .chunks(8)

@@ -107,14 +107,16 @@ impl Metadata {
     /// Loads the whole config page by page. If the config changes between pages, replays all
     /// changes made since the first page, so that the result is consistent.
     async fn load_config_pages(&self) -> Result<Config, MetadataError> {
-        let (mut config, mut cursor, mut initial_version) = (Config::default(), None, None);
+        let mut config = Config::default();
+        let mut cursor = None;
+        let mut initial_version = None;
         loop {
             let page = self
                 .fetch_config_batch(ClusterQuery::ConfigPage { after: cursor })
                 .await?
                 .ok_or_else(invalid_response_error)?;
-            let (first_page_version, is_last) =
-                (*initial_version.get_or_insert(page.version), page.is_last);
+            let first_page_version = *initial_version.get_or_insert(page.version);
+            let is_last = page.is_last;
             cursor = page.entries.last().map(ConfigEntry::key);
             config = config.apply_batch(page);
             if is_last && config.version == first_page_version {

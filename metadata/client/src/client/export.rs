@@ -207,8 +207,8 @@ impl Metadata {
             .applied_index;
         // Start at a random replica, so that one damaged replica does not affect every backup.
         let first_replica_index = rand::random_range(0..connections.len().max(1));
-        let (mut failure_reason, mut may_have_changes) =
-            ("no metadata replica responded".to_owned(), true);
+        let mut failure_reason = "no metadata replica responded".to_owned();
+        let mut may_have_changes = true;
         for allow_leader in [false, true] {
             let request = ExportRequest::BeginWithOptions(ExportOptions {
                 min_applied_index,

@@ -181,7 +181,8 @@ impl Metadata {
             }
             return first_reply.ok_or_else(invalid_response_error);
         }
-        let (mut current_group, deadline) = (group, Instant::now() + router.timeout());
+        let mut current_group = group;
+        let deadline = Instant::now() + router.timeout();
         loop {
             let reply: IndexReply = router
                 .send_command(FrameKind::Commit, current_group, &envelope)
@@ -238,10 +239,8 @@ impl Metadata {
         group: MetaGroupId,
         query: &IndexQuery,
     ) -> Result<(MetaGroupId, VersionedIndexResponse), MetadataError> {
-        let (key, deadline) = (
-            query_key(query),
-            Instant::now() + self.inner.router.timeout(),
-        );
+        let key = query_key(query);
+        let deadline = Instant::now() + self.inner.router.timeout();
         loop {
             let config = self.config();
             let current_group = key
@@ -307,12 +306,10 @@ impl Metadata {
         group: MetaGroupId,
         stripe_ids: &[StripeId],
     ) -> Result<VersionedIndexResponse, MetadataError> {
-        let (related_groups, query) = (
-            self.group_with_descendants(group),
-            IndexQuery::StripeStates {
-                stripes: stripe_ids.to_vec(),
-            },
-        );
+        let related_groups = self.group_with_descendants(group);
+        let query = IndexQuery::StripeStates {
+            stripes: stripe_ids.to_vec(),
+        };
         let mut merged_result: Option<(VersionedIndexResponse, Vec<StripeState>)> = None;
         for related_group in &related_groups {
             let (_, mut response) = self.query_following_splits(*related_group, &query).await?;
@@ -399,11 +396,9 @@ mod tests {
                 overrides: override_disk_ids.iter().map(to_override).collect(),
             }
         };
-        let (garbage_state, undecided_state, unknown_state) = (
-            StripeState::Garbage,
-            StripeState::Undecided,
-            StripeState::Unknown,
-        );
+        let garbage_state = StripeState::Garbage;
+        let undecided_state = StripeState::Undecided;
+        let unknown_state = StripeState::Unknown;
         for (left, right, expected) in [
             (
                 garbage_state.clone(),

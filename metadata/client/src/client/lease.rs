@@ -444,10 +444,8 @@ impl LeaseInner {
         reason: PublishReason,
     ) -> Option<Watermark> {
         let mut state = self.state.lock();
-        let (commands_below, stripes_below) = (
-            state.command_numbers.lowest_undecided(),
-            state.stripe_numbers.lowest_undecided(),
-        );
+        let commands_below = state.command_numbers.lowest_undecided();
+        let stripes_below = state.stripe_numbers.lowest_undecided();
         let oldest_active_read_number = state.read_numbers.lowest_undecided();
         let group_state = state.group_state_mut(group);
         let has_pre_split_reads = oldest_active_read_number < group_state.first_read_number;

@@ -48,7 +48,8 @@ impl Metadata {
         query: &IndexQuery,
         extract_page: impl Fn(IndexResponse) -> Option<P>,
     ) -> Result<(ConfigVersion, Vec<P>), MetadataError> {
-        let (mut config_version, mut pages) = (ConfigVersion(0), Vec::new());
+        let mut config_version = ConfigVersion(0);
+        let mut pages = Vec::new();
         for (_, response) in self.query_all_groups(query).await? {
             config_version = config_version.max(response.config_version);
             pages.push(extract_page(response.response).ok_or_else(invalid_response_error)?);

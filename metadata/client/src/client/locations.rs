@@ -62,7 +62,8 @@ impl Metadata {
                 .change_voters(Some(new_replica_id), Some(old_replica_id))
                 .await;
         }
-        let (address, mut next_group) = (address.into(), Some(MetaGroupId(0)));
+        let address = address.into();
+        let mut next_group = Some(MetaGroupId(0));
         while let Some(group) = next_group {
             let members = self.wait_for_stable_members(group).await?;
             if members.contains(old_replica_id) {

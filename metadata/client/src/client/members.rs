@@ -205,7 +205,8 @@ impl Metadata {
         replica_id: u64,
         address: impl Into<HostPort>,
     ) -> Result<(), MetadataError> {
-        let (address, mut next_group) = (address.into(), Some(MetaGroupId(0)));
+        let address = address.into();
+        let mut next_group = Some(MetaGroupId(0));
         while let Some(group) = next_group {
             self.add_learner_to_groups(replica_id, address.clone(), &[group])
                 .await?;
@@ -369,7 +370,8 @@ async fn wait_for_catch_up(
     catch_up_targets: &BTreeMap<MetaGroupId, (u64, Vec<u64>)>,
     deadline: Instant,
 ) {
-    let (replica_id, mut backoff) = (replica_status.replica_id, LAG_POLL_INITIAL_BACKOFF.scaled());
+    let replica_id = replica_status.replica_id;
+    let mut backoff = LAG_POLL_INITIAL_BACKOFF.scaled();
     let is_lagging = |group_status: &GroupStatus| {
         catch_up_targets
             .get(&group_status.group)

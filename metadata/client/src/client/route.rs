@@ -144,13 +144,12 @@ impl Router {
         timeout_error: MetadataError,
     ) -> Result<T, MetadataError> {
         let deadline = Instant::now() + timeout;
-        let (mut may_have_been_received, mut backoff, mut failure_reason) = (
-            false,
-            Backoff::new(BACKOFF_RANGE.0, BACKOFF_RANGE.1),
-            String::new(),
-        );
+        let mut may_have_been_received = false;
+        let mut backoff = Backoff::new(BACKOFF_RANGE.0, BACKOFF_RANGE.1);
+        let mut failure_reason = String::new();
         let is_command = timeout_error == MetadataError::OutcomeUnknown;
-        let (mut position, mut attempt_count) = (self.leader_position(group), 0);
+        let mut position = self.leader_position(group);
+        let mut attempt_count = 0;
         if is_planted(Bug::FollowerRead) && !is_command {
             position = rand::random_range(0..self.replica_count());
         }
@@ -379,9 +378,8 @@ impl Router {
         let learned_links = links
             .get_mut(self.configured_address_count..)
             .unwrap_or_default();
-        let (learned_count, is_disconnected) = (learned_links.len(), |link: &Arc<Link>| {
-            link.current_connection().is_none()
-        });
+        let learned_count = learned_links.len();
+        let is_disconnected = |link: &Arc<Link>| link.current_connection().is_none();
         let has_space = learned_count < self.learned_addresses_max.load(Ordering::Relaxed);
         if has_space
             || (learned_count < CONNECTED_ADDRESSES_MAX
@@ -499,10 +497,8 @@ mod tests {
                     .await
                     .unwrap();
                 let (read_half, write_half) = stream.into_split();
-                let (mut frame_reader, outbox) = (
-                    FrameReader::new(read_half, None),
-                    Outbox::new(write_half, None),
-                );
+                let mut frame_reader = FrameReader::new(read_half, None);
+                let outbox = Outbox::new(write_half, None);
                 while let Ok(Some(frame)) = frame_reader.next().await {
                     let Some(kind) = response_kind else { break };
                     outbox.enqueue(|out| {

@@ -67,13 +67,11 @@ pub fn first_missing_sequence_number(database_dir: &Path) -> io::Result<Option<u
     let Some(path) = newest_journal_path(database_dir)? else {
         return Ok(None);
     };
-    let (mut reader, mut next_sequence_number) = (
-        CountingReader {
-            input: BufReader::new(File::open(&path)?),
-            offset: 0,
-        },
-        None,
-    );
+    let mut reader = CountingReader {
+        input: BufReader::new(File::open(&path)?),
+        offset: 0,
+    };
+    let mut next_sequence_number = None;
     loop {
         let mut batch_sequence_number = None;
         match read_batch(&mut reader, &mut batch_sequence_number)? {

@@ -92,10 +92,8 @@ fn parse_table_ids(list_bytes: &[u8]) -> Option<BTreeSet<u64>> {
         .strip_prefix(b"TOC!")?;
     let mut tables_section: &[u8] = &[];
     for _ in 0..u32::from_le_bytes(take_array(&mut section_entries)?) {
-        let (section_offset, section_len) = (
-            u64::from_le_bytes(take_array(&mut section_entries)?),
-            u64::from_le_bytes(take_array(&mut section_entries)?),
-        );
+        let section_offset = u64::from_le_bytes(take_array(&mut section_entries)?);
+        let section_len = u64::from_le_bytes(take_array(&mut section_entries)?);
         let name_len = u16::from_le_bytes(take_array(&mut section_entries)?);
         let (name, rest) = section_entries.split_at_checked(name_len.into())?;
         if name == b"tables" {

@@ -387,11 +387,9 @@ pub fn take_frame(buffer: &mut BytesMut, max_frame_bytes: usize) -> io::Result<O
     }
     let mut frame_bytes = buffer.split_to(LENGTH_BYTES + frame_len).freeze();
     frame_bytes.advance(LENGTH_BYTES);
-    let (request_id, kind_byte, group_id) = (
-        frame_bytes.get_u64_le(),
-        frame_bytes.get_u8(),
-        frame_bytes.get_u16_le(),
-    );
+    let request_id = frame_bytes.get_u64_le();
+    let kind_byte = frame_bytes.get_u8();
+    let group_id = frame_bytes.get_u16_le();
     let kind = FrameKind::from_byte(kind_byte).ok_or_else(|| {
         io::Error::new(
             io::ErrorKind::InvalidData,

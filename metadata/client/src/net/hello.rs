@@ -56,8 +56,8 @@ pub enum HelloError {
 
 impl Hello {
     pub fn new(cluster: ClusterId, role: Role) -> Self {
-        let (max_feature_level, encryption_offer) =
-            (Level::process_max(), EncryptionOffer::PlainText);
+        let max_feature_level = Level::process_max();
+        let encryption_offer = EncryptionOffer::PlainText;
         Self {
             protocol_version: PROTOCOL_VERSION,
             cluster,

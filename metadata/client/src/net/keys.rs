@@ -57,7 +57,8 @@ impl ConnectionKeys {
 
     /// Splits the stream into its sending and receiving sides.
     pub fn split_stream(self, stream: TcpStream) -> (Outbox, FrameReader) {
-        let ((read_half, write_half), (sealer, opener)) = (stream.into_split(), self.0.unzip());
+        let (read_half, write_half) = stream.into_split();
+        let (sealer, opener) = self.0.unzip();
         (
             Outbox::new(write_half, sealer),
             FrameReader::new(read_half, opener),
@@ -88,10 +89,8 @@ mod tests {
             .await
             .unwrap();
         let server_stream = listener.accept().await.unwrap().0;
-        let (key, hello) = (
-            ClusterKey::generate(),
-            Hello::new(ClusterId([1; 16]), Role::Client),
-        );
+        let key = ClusterKey::generate();
+        let hello = Hello::new(ClusterId([1; 16]), Role::Client);
         let hellos = [
             (&client_stream, initiator_setting),
             (&server_stream, acceptor_setting),
@@ -102,7 +101,8 @@ mod tests {
             )
         });
         let encoded_hellos = hellos.each_ref().map(Hello::to_bytes);
-        let (mut client_stream, mut server_stream) = (client_stream, server_stream);
+        let mut client_stream = client_stream;
+        let mut server_stream = server_stream;
         let (client_session, server_session) = tokio::join!(
             handshake::initiate_session(&mut client_stream, &key, &encoded_hellos[0]),
             handshake::accept_session(&mut server_stream, &key, &encoded_hellos[1]),
@@ -139,8 +139,8 @@ mod tests {
                 is_encrypted, expects_encryption,
                 "{initiator_setting}, {acceptor_setting}"
             );
-            let ((client_outbox, mut client_reader), (server_outbox, mut server_reader)) =
-                (client.unwrap(), server.unwrap());
+            let (client_outbox, mut client_reader) = client.unwrap();
+            let (server_outbox, mut server_reader) = server.unwrap();
             let outboxes = [client_outbox, server_outbox].map(Arc::new);
             for outbox in &outboxes {
                 let writer_outbox = Arc::clone(outbox);

@@ -369,14 +369,16 @@ impl Connection {
             abandoned_request_count: AtomicU64::new(0),
         });
         let writer_task = tokio::spawn({
-            let (outbox, tracker) = (Arc::clone(&outbox), Arc::clone(&tracker));
+            let outbox = Arc::clone(&outbox);
+            let tracker = Arc::clone(&tracker);
             async move {
                 outbox.run_writer().await;
                 tracker.close_and_fail_requests();
             }
         });
         let reader_task = tokio::spawn({
-            let (outbox, tracker) = (Arc::clone(&outbox), Arc::clone(&tracker));
+            let outbox = Arc::clone(&outbox);
+            let tracker = Arc::clone(&tracker);
             async move {
                 tracker.read_responses(frame_reader).await;
                 tracker.close_and_fail_requests();
@@ -545,10 +547,8 @@ mod tests {
     #[tokio::test]
     async fn wrong_key_causes_increasing_backoff() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (address, attempt_count) = (
-            listener.local_addr().unwrap(),
-            Arc::<AtomicUsize>::default(),
-        );
+        let address = listener.local_addr().unwrap();
+        let attempt_count = Arc::<AtomicUsize>::default();
         let server_attempt_count = Arc::clone(&attempt_count);
         tokio::spawn(async move {
             let hello = Hello::new(
@@ -585,7 +585,8 @@ mod tests {
 
     #[test]
     fn backoff_is_short_for_unreachable_peer_and_bounded_for_wrong_peer() {
-        let (mut failures, now) = (ConnectFailures::default(), Instant::now());
+        let mut failures = ConnectFailures::default();
+        let now = Instant::now();
         let address = HostPort::from(std::net::SocketAddr::from(([127, 0, 0, 1], 1)));
         let mut backoffs_ms_for = |make_error: fn(HostPort) -> LinkError| {
             std::array::from_fn::<_, 9, _>(|_| {

@@ -42,7 +42,8 @@ struct OutboxState {
 
 impl Outbox {
     pub fn new(write_half: OwnedWriteHalf, encryptor: Option<Sealer>) -> Self {
-        let (encryptor, state) = (encryptor.map(Mutex::new), Mutex::default());
+        let encryptor = encryptor.map(Mutex::new);
+        let state = Mutex::default();
         Self {
             write_half,
             encryptor,

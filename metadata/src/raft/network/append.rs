@@ -54,7 +54,9 @@ impl AppendSizeLimit {
     /// Drops the entries beyond the limit, but always keeps the first entry. Returns the size in
     /// bytes of the remaining entries.
     fn truncate_entries(&self, entries: &mut Vec<Entry>) -> usize {
-        let (limit, mut total_bytes, mut entry_count) = (self.0.load(Ordering::Relaxed), 0, 0);
+        let limit = self.0.load(Ordering::Relaxed);
+        let mut total_bytes = 0;
+        let mut entry_count = 0;
         for entry_bytes in entries.iter().map(estimate_entry_bytes) {
             if entry_count > 0 && total_bytes + entry_bytes > limit {
                 break;
@@ -116,8 +118,9 @@ impl InFlightAppend {
             .append_size_limit
             .truncate_entries(&mut request.entries);
         let was_truncated = request.entries.len() < requested_entry_count;
-        let (vote, prev_log_id, last_sent_log_id) =
-            (request.vote, request.prev_log_id, last_log_id(&request));
+        let vote = request.vote;
+        let prev_log_id = request.prev_log_id;
+        let last_sent_log_id = last_log_id(&request);
         let mut task = JoinSet::new();
         task.spawn(async move {
             let started_at = Instant::now();
@@ -161,10 +164,8 @@ async fn send_append(
     request_bytes: usize,
     heartbeat_interval: Duration,
 ) -> Result<Frame, LinkError> {
-    let (control_connection, is_bulk) = (
-        peer.control_link.get_or_connect().await?,
-        request_bytes > BULK_THRESHOLD_BYTES,
-    );
+    let control_connection = peer.control_link.get_or_connect().await?;
+    let is_bulk = request_bytes > BULK_THRESHOLD_BYTES;
     let connection = if is_bulk {
         peer.bulk_link.get_or_connect().await?
     } else {
@@ -220,21 +221,17 @@ impl PeerClient {
         request: AppendEntriesRequest<TypeConfig>,
         openraft_timeout: Duration,
     ) -> Result<AppendEntriesResponse<u64>, CallError> {
-        let (peer, group_id, last_requested_log_id) = (
-            Arc::clone(self.connections()?),
-            self.network.group_id,
-            last_log_id(&request),
-        );
+        let peer = Arc::clone(self.connections()?);
+        let group_id = self.network.group_id;
+        let last_requested_log_id = last_log_id(&request);
         let timeout_logger = TimeoutLogger::new(peer.control_link.address(), openraft_timeout);
         self.in_flight_append
             .take_if(|in_flight_append| !in_flight_append.is_prefix_of(&request));
         let in_flight_append = self.in_flight_append.get_or_insert_with(|| {
             InFlightAppend::start(peer, group_id, request, openraft_timeout)
         });
-        let (last_sent_log_id, join_result) = (
-            in_flight_append.last_log_id,
-            in_flight_append.task.join_next().await,
-        );
+        let last_sent_log_id = in_flight_append.last_log_id;
+        let join_result = in_flight_append.task.join_next().await;
         self.in_flight_append = None;
         drop(timeout_logger);
         let frame = join_result

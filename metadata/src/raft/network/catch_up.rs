@@ -191,7 +191,8 @@ impl PeerClient {
             return Ok(false);
         };
         if peer_applied_index < last_log_id.index {
-            let (mut entry_reader, started_at) = (CatchUpEntryReader::new(self), Instant::now());
+            let mut entry_reader = CatchUpEntryReader::new(self);
+            let started_at = Instant::now();
             let Some(mut prev_log_id) = entry_reader
                 .read(peer_applied_index, peer_applied_index + 1)
                 .await?
@@ -223,8 +224,8 @@ impl PeerClient {
                 }
                 throttle(message_started_at).await;
             }
-            let (entry_count, elapsed) =
-                (last_log_id.index - peer_applied_index, started_at.elapsed());
+            let entry_count = last_log_id.index - peer_applied_index;
+            let elapsed = started_at.elapsed();
             tracing::info!(
                 group = self.network.group_id,
                 peer = self.peer_id,

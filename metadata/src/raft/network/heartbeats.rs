@@ -128,14 +128,13 @@ impl GroupLiveness {
         applied_index: watch::Receiver<u64>,
         timing: RaftTiming,
     ) -> Arc<Self> {
-        let (heartbeat_interval, leader_lease_duration) = (
-            timing.heartbeat_interval.scaled(),
-            timing.election_timeout_max.scaled(),
-        );
+        let heartbeat_interval = timing.heartbeat_interval.scaled();
+        let leader_lease_duration = timing.election_timeout_max.scaled();
         let election_delay =
             rand::random_range(timing.election_timeout_min.scaled()..=leader_lease_duration);
-        let (last_heartbeat_at, follower_acks, group_id) =
-            (Mutex::default(), Mutex::default(), network.group_id);
+        let last_heartbeat_at = Mutex::default();
+        let follower_acks = Mutex::default();
+        let group_id = network.group_id;
         let liveness = Arc::new(Self {
             raft,
             network,
@@ -515,7 +514,8 @@ pub(crate) async fn run_combined_heartbeats(links: Arc<PeerLinks>, timing: RaftT
         ticker.tick().await;
         send_tasks.retain(|_, task| !task.is_finished());
         for (destination, (link, heartbeats)) in links.prepare_heartbeats_by_destination() {
-            let (peer_id, links) = (destination.0, Arc::clone(&links));
+            let peer_id = destination.0;
+            let links = Arc::clone(&links);
             send_tasks.entry(destination).or_insert_with(|| {
                 tokio::spawn(async move {
                     links

@@ -78,7 +78,8 @@ pub(in crate::raft) async fn poll_peer_logs(
     own_id: u64,
     timing: RaftTiming,
 ) {
-    let (vote_guard, poll_interval) = (&network.vote_guard, timing.heartbeat_interval.scaled());
+    let vote_guard = &network.vote_guard;
+    let poll_interval = timing.heartbeat_interval.scaled();
     let deadline =
         Instant::now() + STARTUP_PERIOD_IN_ELECTION_TIMEOUTS * timing.election_timeout_max.scaled();
     while Instant::now() < deadline
@@ -124,10 +125,8 @@ async fn fetch_last_log_id(
 ) -> Option<LogId> {
     let poll_future = async {
         let link = network.links.control_link(peer_id, replica).ok()?;
-        let (connection, request) = (
-            link.get_or_connect().await.ok()?,
-            VoteRequest::new(Vote::default(), None),
-        );
+        let connection = link.get_or_connect().await.ok()?;
+        let request = VoteRequest::new(Vote::default(), None);
         let frame = connection
             .request_with_timeout(
                 timeout,

@@ -64,7 +64,8 @@ pub(in crate::server) async fn run_balancer(core: Arc<ReplicaCore>) {
         {
             continue;
         }
-        let (map, rate_limits) = (Arc::clone(&view.map), view.rebalance_rate);
+        let map = Arc::clone(&view.map);
+        let rate_limits = view.rebalance_rate;
         // Plan on a blocking thread, since a large map takes a while.
         let Ok(command) = tokio::task::spawn_blocking(move || plan_step(&map, rate_limits)).await
         else {

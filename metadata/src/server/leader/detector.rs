@@ -171,10 +171,9 @@ fn plan_node_and_disk_changes(
             .next_if(|(other_node_id, _)| **other_node_id == node)
             .map(|(_, last_heartbeat)| last_heartbeat);
         let last_serving_at = last_heartbeat.and_then(|heartbeat| heartbeat.last_serving_at);
-        let (time_since_heartbeat, time_not_serving) = (
-            observations.time_since(last_heartbeat.map(|heartbeat| heartbeat.received_at)),
-            observations.time_since(last_serving_at),
-        );
+        let time_since_heartbeat =
+            observations.time_since(last_heartbeat.map(|heartbeat| heartbeat.received_at));
+        let time_not_serving = observations.time_since(last_serving_at);
         let reports_disk_status =
             last_heartbeat.is_some_and(|heartbeat| !heartbeat.offline_disks.is_empty());
         let is_stuck_opening = |out_timeout: Duration| {
@@ -395,10 +394,13 @@ mod tests {
 
         fn receive_heartbeat(&mut self, node_id: u32, poisoned_disk_ids: &[u32]) {
             let poisoned_disks = poisoned_disk_ids.iter().map(|id| DiskId(*id)).collect();
-            let (repair, gc) = (RepairProgress::default(), GcProgress::default());
+            let repair = RepairProgress::default();
+            let gc = GcProgress::default();
             let scrub = ScrubProgress::default();
-            let (received_at, last_serving_at, disk_statuses, offline_disks) =
-                (self.now, Some(self.now), Vec::new(), Vec::new());
+            let received_at = self.now;
+            let last_serving_at = Some(self.now);
+            let disk_statuses = Vec::new();
+            let offline_disks = Vec::new();
             let clock_reading = None;
             let heartbeat = LastHeartbeat {
                 received_at,
@@ -697,7 +699,8 @@ mod tests {
 
     #[test]
     fn only_silent_gateway_loses_its_lease() {
-        let (started_at, lease_timeout) = (Instant::now(), Some(Duration::from_secs(60)));
+        let started_at = Instant::now();
+        let lease_timeout = Some(Duration::from_secs(60));
         let instant_at = |seconds| started_at + Duration::from_secs(seconds);
         let leases = [(LeaseId(1), "a".to_owned()), (LeaseId(2), "b".to_owned())];
         let mut last_heartbeat_by_lease = BTreeMap::from([(LeaseId(9), started_at)]);

@@ -55,7 +55,8 @@ const ENCRYPTION_KEY_PREFIX: &str = "key/";
 const SCHEDULED_KEY_DELETION_FIELD: &str = "\"delete_at_s\"";
 
 pub(in crate::server) async fn maintain_cluster_time(core: Arc<ReplicaCore>) {
-    let (mut tracker, mut log_limiter) = (TimeTracker::default(), LogLimiter::default());
+    let mut tracker = TimeTracker::default();
+    let mut log_limiter = LogLimiter::default();
     let mut ticker = tokio::time::interval(POLL_INTERVAL.scaled());
     ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut next_request_allowed_at = tokio::time::Instant::now();
@@ -266,7 +267,8 @@ mod tests {
     /// that sends no heartbeats.
     fn majority_time_of(clocks_ms: &[Option<u64>]) -> Option<u64> {
         let now = Instant::now() + secs(100);
-        let (mut map, mut heartbeats) = (ClusterMap::default(), BTreeMap::new());
+        let mut map = ClusterMap::default();
+        let mut heartbeats = BTreeMap::new();
         for (node_id, clock_ms) in (1..).map(NodeId).zip(clocks_ms) {
             let node = Node {
                 endpoints: Vec::new(),
@@ -341,8 +343,9 @@ mod tests {
 
     #[test]
     fn silent_nodes_and_unset_clocks_do_not_count() {
-        let (correct_clock, unset_clock, fast_clock) =
-            (Some(NOON_MS), Some(5 * DAY_MS), Some(NOON_MS + DAY_MS));
+        let correct_clock = Some(NOON_MS);
+        let unset_clock = Some(5 * DAY_MS);
+        let fast_clock = Some(NOON_MS + DAY_MS);
         assert_eq!(majority_time_of(&[]), None);
         assert_eq!(majority_time_of(&[correct_clock, None]), None);
         assert_eq!(majority_time_of(&[correct_clock, None, None]), None);
@@ -396,8 +399,8 @@ mod tests {
     fn new_leader_uses_observed_time_or_else_node_clocks() {
         let started_at = Instant::now();
         let instant_at = |seconds| started_at + secs(seconds);
-        let (mut follower_tracker, mut restarted_tracker) =
-            (TimeTracker::default(), TimeTracker::default());
+        let mut follower_tracker = TimeTracker::default();
+        let mut restarted_tracker = TimeTracker::default();
         for commit_number in 0..3u64 {
             follower_tracker.record_applied_time(
                 NOON_MS + 30_000 * commit_number,
@@ -478,7 +481,8 @@ mod tests {
 
     #[test]
     fn rate_limit_stays_in_effect_when_a_commit_is_observed_late() {
-        let (mut tracker, started_at) = (TimeTracker::default(), Instant::now());
+        let mut tracker = TimeTracker::default();
+        let started_at = Instant::now();
         for (commit_number, observed_at_s) in [(0, 0), (1, 30), (2, 63), (3, 90)] {
             tracker.record_applied_time(
                 NOON_MS + commit_number * 60_000,

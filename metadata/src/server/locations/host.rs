@@ -125,7 +125,9 @@ async fn remove_departed_groups(core: &Arc<ReplicaCore>, factory: &Arc<GroupFact
         for group in core.groups.iter().filter(is_hosted_elsewhere) {
             // If the leader does not respond, keep the group and retry later.
             if let Ok(Some(departure_index)) = leave_if_not_member(core, &metadata, &group).await {
-                let (group_id, core, factory) = (group.id, Arc::clone(core), Arc::clone(factory));
+                let group_id = group.id;
+                let core = Arc::clone(core);
+                let factory = Arc::clone(factory);
                 removal_tasks.spawn(stop_and_delete_group(
                     core,
                     factory,

@@ -43,8 +43,9 @@ pub(in crate::server) async fn run_mover(core: Arc<ReplicaCore>) {
             .collect(),
         timeout: QUERY_TIMEOUT,
     });
-    let (mut last_refresh_at, mut idle_since, mut log_limiter) =
-        (None, Instant::now(), LogLimiter::default());
+    let mut last_refresh_at = None;
+    let mut idle_since = Instant::now();
+    let mut log_limiter = LogLimiter::default();
     let mut stalled_moves = StalledMoves::default();
     loop {
         tokio::time::sleep(MOVER_POLL_INTERVAL.scaled()).await;
@@ -177,7 +178,8 @@ async fn execute_next_step(
                 voters = ?members.voters,
                 "finished the move of a metadata group"
             );
-            let (voters, membership_index) = (members.voters, members.membership_index);
+            let voters = members.voters;
+            let membership_index = members.membership_index;
             commit_ignoring_errors(
                 core,
                 ClusterCommand::GroupLocated {
@@ -244,7 +246,8 @@ async fn update_recorded_locations(
             .get(&group)
             .is_none_or(|location| location.voter_ids != members.voters)
         {
-            let (voters, membership_index) = (members.voters, members.membership_index);
+            let voters = members.voters;
+            let membership_index = members.membership_index;
             commit_ignoring_errors(
                 core,
                 ClusterCommand::GroupLocated {
@@ -349,7 +352,8 @@ mod tests {
         let server_1 =
             start_test_replica(1, &BTreeMap::from([(1, replica_addresses[&1])]), dir.path()).await;
         let server_2 = start_test_replica(2, &replica_addresses, dir.path()).await;
-        let (core, group) = (&server_1.core, MetaGroupId(1));
+        let core = &server_1.core;
+        let group = MetaGroupId(1);
         let cluster_key = core.link_identity.cluster_key.clone();
         let metadata = Metadata::unconnected(&MetadataClientOptions::new(
             core.hello.cluster,
@@ -380,8 +384,9 @@ mod tests {
                     None => sleep(POLL_INTERVAL).await,
                 }
             };
-            let (mut stalled_moves, started_at, mut elapsed_minutes) =
-                (StalledMoves::default(), Instant::now(), 0u32);
+            let mut stalled_moves = StalledMoves::default();
+            let started_at = Instant::now();
+            let mut elapsed_minutes = 0u32;
             while current_locations(core).current_move.as_ref() == Some(&group_move) {
                 let now = started_at + elapsed_minutes * Duration::from_secs(60);
                 let _step_result =

@@ -134,7 +134,8 @@ mod tests {
 
         /// Returns the request that a leader with an up-to-date view would send.
         fn next_request(&self) -> Option<DelayedRequest> {
-            let (group_move, members) = (self.current_move()?, self.members.clone());
+            let group_move = self.current_move()?;
+            let members = self.members.clone();
             let GroupMove {
                 source_replica,
                 destination_replica,
@@ -200,7 +201,8 @@ mod tests {
     fn voter_count_is_preserved_across_leader_changes_during_move() {
         for seed in 0..500 {
             let mut rng = StdRng::seed_from_u64(seed);
-            let (mut simulation, mut delayed_requests) = (MoveSimulation::new(), Vec::new());
+            let mut simulation = MoveSimulation::new();
+            let mut delayed_requests = Vec::new();
             for _ in 0..200 {
                 match rng.random_range(0..10) {
                     0 => {
@@ -340,10 +342,8 @@ mod tests {
                     .filter(|location| location.voter_ids.contains(replica_id))
                     .count()
             };
-            let (min_load, max_load) = (
-                replica_ids.iter().map(hosted_group_count).min().unwrap(),
-                replica_ids.iter().map(hosted_group_count).max().unwrap(),
-            );
+            let min_load = replica_ids.iter().map(hosted_group_count).min().unwrap();
+            let max_load = replica_ids.iter().map(hosted_group_count).max().unwrap();
             assert!(
                 max_load <= min_load + 1,
                 "{total_group_count} groups on {} replicas: {min_load} to {max_load}",

@@ -93,7 +93,8 @@ mod tests {
 
     #[test]
     fn stalled_move_aborts_and_destination_is_avoided() {
-        let (mut stalled_moves, started_at) = (StalledMoves::default(), Instant::now());
+        let mut stalled_moves = StalledMoves::default();
+        let started_at = Instant::now();
         for minute in 0u32..10 {
             assert!(
                 !stalled_moves.record_step_and_check_abort(
@@ -142,7 +143,8 @@ mod tests {
 
     #[test]
     fn slow_copy_is_not_aborted_while_destination_responds() {
-        let (mut stalled_moves, started_at) = (StalledMoves::default(), Instant::now());
+        let mut stalled_moves = StalledMoves::default();
+        let started_at = Instant::now();
         for minute in 0u32..3000 {
             // Steps time out while the learner is catching up, and are rejected while it restarts,
             // but never for ten minutes in a row.

@@ -84,7 +84,8 @@ pub(in crate::server) async fn serve_export_request(request: InboundRequest) {
 
 /// Freezes the group's tables on the leader, and serves the snapshot until the export ends.
 async fn start_export_on_leader(request: InboundRequest) {
-    let (core, group_id) = (Arc::clone(&request.core), request.frame.group_id);
+    let core = Arc::clone(&request.core);
+    let group_id = request.frame.group_id;
     let Some(raft_group) = core.hosted_group(group_id) else {
         return;
     };
@@ -122,7 +123,8 @@ async fn start_export_on_leader(request: InboundRequest) {
 /// Like `start_export_on_leader`, but a follower can serve the export too, once it has applied
 /// `options.min_applied_index`. Group 0 cannot be exported this way.
 async fn start_export_with_options(request: InboundRequest, options: ExportOptions) {
-    let (core, group_id) = (Arc::clone(&request.core), request.frame.group_id);
+    let core = Arc::clone(&request.core);
+    let group_id = request.frame.group_id;
     let Some(raft_group) = core.hosted_group(group_id).filter(|_| group_id != 0) else {
         return request.reject("this replica does not host that metadata group");
     };

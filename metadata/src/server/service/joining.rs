@@ -114,7 +114,8 @@ async fn build_join_response(
         .join_handler
         .clone()
         .ok_or(JoinResponseError::Disabled)?;
-    let (cluster_id, cluster_key) = (core.hello.cluster, core.link_identity.cluster_key.clone());
+    let cluster_id = core.hello.cluster;
+    let cluster_key = core.link_identity.cluster_key.clone();
     let metadata = Metadata::unconnected_with_scope(
         &MetadataClientOptions::new(cluster_id, cluster_key, core.replica_addresses()),
         ConfigScope::Full,

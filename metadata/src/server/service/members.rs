@@ -641,10 +641,8 @@ async fn identify_and_validate_replica(
         .cluster_state
         .local_view()
         .map_or(0, |view| view.overview.object_groups.len());
-    let (replica_group_count, cluster_group_count) = (
-        peer_greeting.greeting.object_group_count,
-        core.startup_object_groups().count().max(known_group_count),
-    );
+    let replica_group_count = peer_greeting.greeting.object_group_count;
+    let cluster_group_count = core.startup_object_groups().count().max(known_group_count);
     if usize::from(replica_group_count) > cluster_group_count {
         return Err(MemberError::TooManyGroups {
             replica_group_count,
@@ -705,7 +703,8 @@ mod tests {
             start_test_replica(1, &BTreeMap::from([(1, replica_addresses[&1])]), dir.path()).await;
         let server_3 = start_test_replica(3, &replica_addresses, dir.path()).await;
         let group_handle = server_1.core.hosted_group(1).unwrap();
-        let (core, group) = (&server_1.core, &*group_handle);
+        let core = &server_1.core;
+        let group = &*group_handle;
         let scenario = async {
             while !is_leader(core.cluster_group()) || !is_leader(group) {
                 sleep(POLL_INTERVAL).await;
@@ -774,8 +773,8 @@ mod tests {
         );
         let server_3 = start_test_replica(3, &replica_addresses, dir.path()).await;
         let core = &server_1.core;
-        let (cluster_id, cluster_key) =
-            (core.hello.cluster, core.link_identity.cluster_key.clone());
+        let cluster_id = core.hello.cluster;
+        let cluster_key = core.link_identity.cluster_key.clone();
         let client_options = MetadataClientOptions::new(
             cluster_id,
             cluster_key,
@@ -783,10 +782,8 @@ mod tests {
         );
         // `stale_client` caches its list of groups before the split, so it does not know the new
         // group.
-        let (stale_client, up_to_date_client) = (
-            Metadata::unconnected(&client_options),
-            Metadata::unconnected(&client_options),
-        );
+        let stale_client = Metadata::unconnected(&client_options);
+        let up_to_date_client = Metadata::unconnected(&client_options);
         let scenario = async {
             while stale_client.refresh_config().await.is_err()
                 || stale_client.index_groups().is_empty()

@@ -64,16 +64,15 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 pub(super) async fn accept_connections(core: Arc<ReplicaCore>, listener: TcpListener) {
     let connection_permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let unauthenticated_peers = UnauthenticatedPeers::new(UNAUTHENTICATED_CONNECTIONS_MAX);
-    let (mut connection_tasks, log_limiter) = (JoinSet::new(), Arc::<Mutex<LogLimiter>>::default());
+    let mut connection_tasks = JoinSet::new();
+    let log_limiter = Arc::<Mutex<LogLimiter>>::default();
     loop {
         while connection_tasks.try_join_next().is_some() {}
         match listener.accept().await {
             Ok((stream, peer_address)) => {
-                let (core, connection_permits, unauthenticated_peer) = (
-                    Arc::clone(&core),
-                    Arc::clone(&connection_permits),
-                    unauthenticated_peers.admit(),
-                );
+                let core = Arc::clone(&core);
+                let connection_permits = Arc::clone(&connection_permits);
+                let unauthenticated_peer = unauthenticated_peers.admit();
                 let log_limiter = Arc::clone(&log_limiter);
                 connection_tasks.spawn(async move {
                     if let Err(error) =
@@ -398,10 +397,8 @@ impl InboundConnection {
                 clock_ms,
                 disk_metrics,
             } = heartbeat;
-            let (now, mut heartbeats) = (
-                Instant::now(),
-                self.core.cluster_state.node_heartbeats.lock(),
-            );
+            let now = Instant::now();
+            let mut heartbeats = self.core.cluster_state.node_heartbeats.lock();
             let last_serving_at = if is_opening {
                 heartbeats
                     .get(&node)
@@ -520,7 +517,8 @@ fn reset_heartbeat_timer(core: &ReplicaCore, node: Option<NodeId>) {
     if let Some(node) = node
         && core.is_leader(0)
     {
-        let (now, mut heartbeats) = (Instant::now(), core.cluster_state.node_heartbeats.lock());
+        let now = Instant::now();
+        let mut heartbeats = core.cluster_state.node_heartbeats.lock();
         let last_heartbeat = heartbeats
             .entry(node)
             .or_insert_with(|| LastHeartbeat::without_details(now));
@@ -579,7 +577,8 @@ fn handle_status(request: &InboundRequest) {
     if request.frame.decode::<u8>() == Some(METRICS_REQUEST_BODY) {
         return request.respond(&(status.replica_id, replica_metrics(&request.core)));
     }
-    let (now, groups) = (Instant::now(), &request.core.groups);
+    let now = Instant::now();
+    let groups = &request.core.groups;
     let flush_stall_durations = groups.iter().map(|group| {
         (
             group.id,

@@ -164,7 +164,8 @@ pub(in crate::server) async fn serve_peer_request(request: &InboundRequest) {
 
 async fn handle_snapshot_request(request: &InboundRequest) -> io::Result<()> {
     let unknown_transfer_error = || io::Error::other("no such snapshot transfer is in progress");
-    let (group_id, snapshots) = (request.frame.group_id, &request.core.incoming_snapshots);
+    let group_id = request.frame.group_id;
+    let snapshots = &request.core.incoming_snapshots;
     let slot = snapshots.slots.get(usize::from(group_id));
     let (Some(group), Some(slot)) = (request.core.groups.get(group_id), slot) else {
         return Err(unknown_transfer_error());
@@ -383,8 +384,8 @@ mod tests {
         timeout(TIMEOUT, wait_for_confirmed_leader()).await.unwrap();
         let mut unblock_senders = Vec::new();
         for group in &groups {
-            let ((unblock_sender, unblock_receiver), (blocked_sender, blocked_receiver)) =
-                (std::sync::mpsc::channel::<()>(), oneshot::channel());
+            let (unblock_sender, unblock_receiver) = std::sync::mpsc::channel::<()>();
+            let (blocked_sender, blocked_receiver) = oneshot::channel();
             group.raft.external_request(move |_| {
                 let _ = blocked_sender.send(());
                 let _ = tokio::task::block_in_place(|| unblock_receiver.recv());
@@ -394,10 +395,8 @@ mod tests {
         }
         let leader = timeout(TIMEOUT, wait_for_confirmed_leader()).await.unwrap();
 
-        let (leader_vote, other_vote) = (
-            leader.raft.server_metrics().borrow().vote,
-            Vote::new(100, 9),
-        );
+        let leader_vote = leader.raft.server_metrics().borrow().vote;
+        let other_vote = Vote::new(100, 9);
         let last_log_id = Some(LogId::new(CommittedLeaderId::new(99, 9), 1000));
         for (group, unblock_sender) in groups
             .iter()
@@ -428,7 +427,8 @@ mod tests {
     #[tokio::test]
     async fn abandoned_snapshot_releases_its_space() {
         let dir = tempfile::tempdir().unwrap();
-        let (snapshots, last_activity_at) = (IncomingSnapshots::new(2), Instant::now());
+        let snapshots = IncomingSnapshots::new(2);
+        let last_activity_at = Instant::now();
         for slot in &snapshots.slots {
             let begin_request = SnapshotBegin {
                 vote: Vote::new(1, 1),

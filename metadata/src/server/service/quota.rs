@@ -177,7 +177,8 @@ mod tests {
     use tenfour_types::{BucketId, BucketName};
 
     fn user(access_key: &str, display_name: &str) -> User {
-        let (access_key, display_name) = (access_key.to_owned(), display_name.to_owned());
+        let access_key = access_key.to_owned();
+        let display_name = display_name.to_owned();
         User {
             access_key,
             display_name,
@@ -211,11 +212,9 @@ mod tests {
         while bucket_count % 100 != 0
             || fits_within_limit(&config, &create_bucket_command(&bucket_name(bucket_count)))
         {
-            let (id, name, owner) = (
-                BucketId(bucket_count),
-                bucket_name(bucket_count),
-                longest_access_key.clone(),
-            );
+            let id = BucketId(bucket_count);
+            let name = bucket_name(bucket_count);
+            let owner = longest_access_key.clone();
             let bucket = Bucket {
                 id,
                 name: name.clone(),

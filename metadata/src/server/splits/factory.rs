@@ -95,7 +95,8 @@ impl GroupFactory {
         &self,
         group_id: MetaGroupId,
     ) -> Result<RaftGroup, GroupFactoryError> {
-        let (database, dir) = (Arc::clone(&self.database), self.dir.clone());
+        let database = Arc::clone(&self.database);
+        let dir = self.dir.clone();
         let open_empty_tables = move |tables_path: PathBuf| {
             remove_dir_if_exists(&tables_path)?;
             GroupTables::open(group_id.0, &database, &dir)
@@ -125,16 +126,14 @@ impl GroupFactory {
         group_id: MetaGroupId,
         departure_index: u64,
     ) -> Result<(), GroupFactoryError> {
-        let (pending_departure, completed_departure) = (
-            Departure {
-                left_at_index: departure_index,
-                is_cleaned_up: false,
-            },
-            Departure {
-                left_at_index: departure_index,
-                is_cleaned_up: true,
-            },
-        );
+        let pending_departure = Departure {
+            left_at_index: departure_index,
+            is_cleaned_up: false,
+        };
+        let completed_departure = Departure {
+            left_at_index: departure_index,
+            is_cleaned_up: true,
+        };
         self.log_writer
             .record_departure(group_id.0, pending_departure)
             .await?;

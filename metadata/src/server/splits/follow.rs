@@ -247,10 +247,8 @@ impl SplitWorker {
             return Ok(None);
         };
         let metrics = parent_group.raft.metrics();
-        let (state_machine, factory) = (
-            parent_group.state_machine.clone(),
-            Arc::clone(&self.factory),
-        );
+        let state_machine = parent_group.state_machine.clone();
+        let factory = Arc::clone(&self.factory);
         let replay_task = spawn_blocking(move || {
             let last_purged_index = || metrics.borrow().purged.map_or(0, |log_id| log_id.index);
             let replay_result = copy.replay(&state_machine, &factory.database, last_purged_index);
@@ -263,7 +261,9 @@ impl SplitWorker {
 
     /// Creates the copy of the parent group, and keeps it up to date.
     async fn maintain_copy(&mut self, split: &Split) -> Result<(), SplitError> {
-        let (parent_id, child_id, core) = (split.parent, split.child, Arc::clone(&self.core));
+        let parent_id = split.parent;
+        let child_id = split.child;
+        let core = Arc::clone(&self.core);
         // A replica that is not yet a member of the parent group has nothing to copy.
         let Some(parent_group) = core
             .hosted_group(parent_id.0)
@@ -283,11 +283,9 @@ impl SplitWorker {
             self.last_copy_failed = false;
             self.update_log_pin();
             tracing::info!(parent = %parent_id, child = %child_id, "copying a metadata group for a split");
-            let (stop_guard, state_machine, factory) = (
-                StopOnDrop::default(),
-                parent_group.state_machine.clone(),
-                Arc::clone(&self.factory),
-            );
+            let stop_guard = StopOnDrop::default();
+            let state_machine = parent_group.state_machine.clone();
+            let factory = Arc::clone(&self.factory);
             let stop_flag = Arc::clone(&stop_guard.0);
             let copy_task = run_blocking(move || {
                 SplitCopy::create(&factory, &state_machine, (parent_id, child_id), stop_flag)

@@ -57,7 +57,8 @@ pub(in crate::server) async fn coordinate_splits(core: Arc<ReplicaCore>) {
             .collect(),
         timeout: COMMIT_TIMEOUT,
     });
-    let (mut last_size_check_at, mut elected_at_by_group) = (Instant::now(), BTreeMap::new());
+    let mut last_size_check_at = Instant::now();
+    let mut elected_at_by_group = BTreeMap::new();
     let mut cluster_leader_and_election_time = (None, last_size_check_at);
     loop {
         let iteration_started_at = Instant::now();
@@ -118,11 +119,9 @@ async fn advance_split(
     split: &Split,
     are_leaders_stable: bool,
 ) -> bool {
-    let (parent_id, child_id, split_version) = (
-        split.parent,
-        split.child,
-        view.config.split_history.last_split_version,
-    );
+    let parent_id = split.parent;
+    let child_id = split.child;
+    let split_version = view.config.split_history.last_split_version;
     match split.phase {
         SplitPhase::Bootstrapping => false,
         SplitPhase::Copying => {
@@ -164,7 +163,8 @@ async fn advance_split(
             false
         }
         SplitPhase::Trimming => {
-            let (mut commit_futures, mut is_done) = (Vec::new(), true);
+            let mut commit_futures = Vec::new();
+            let mut is_done = true;
             for group_id in [parent_id, child_id] {
                 let is_group_trimmed = check_local_tables(core, group_id, move |table| {
                     is_trimmed(table, split_version)

@@ -101,8 +101,8 @@ mod tests {
 
     #[test]
     fn entire_log_is_pinned_until_copy_position_is_known() {
-        let (log_pin, [parent_id, other_parent_id, child_id]) =
-            (SplitLogPin::default(), [1, 2, 3].map(MetaGroupId));
+        let log_pin = SplitLogPin::default();
+        let [parent_id, other_parent_id, child_id] = [1, 2, 3].map(MetaGroupId);
         assert_eq!(log_pin.pinned_after_index(parent_id, child_id), Some(0));
         log_pin.set(LogRequirement::EntriesAfter(parent_id, child_id, 70));
         assert_eq!(

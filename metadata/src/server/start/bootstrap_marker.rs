@@ -105,7 +105,8 @@ pub(in crate::server) async fn diagnose_empty_store(
     config: &MetadataServerConfig,
     empty_store_policy: EmptyStorePolicy,
 ) -> Result<EmptyStoreReason, StartError> {
-    let (dir, marker_paths) = (config.dir.display(), existing_marker_paths(config));
+    let dir = config.dir.display();
+    let marker_paths = existing_marker_paths(config);
     let warning_loop = async {
         loop {
             tracing::warn!(

@@ -101,7 +101,8 @@ pub(super) async fn query_peers(
         .iter()
         .map(|address| wait_for_greeting(&core.link_identity, address))
         .collect();
-    let (mut verdict, mut response_timeout) = (PeerVerdict::NoCluster, Duration::MAX);
+    let mut verdict = PeerVerdict::NoCluster;
+    let mut response_timeout = Duration::MAX;
     while let Ok(Some(greeting)) =
         tokio::time::timeout(response_timeout, greeting_futures.next()).await
     {

@@ -141,14 +141,10 @@ async fn try_start_replica(
     let cluster_group_storage = group_storages
         .first()
         .ok_or_else(|| io::Error::other("the replica's directory contains no metadata groups"))?;
-    let (cluster_state_machine, is_bootstrapped) = (
-        cluster_group_storage.state_machine.clone(),
-        cluster_group_storage.log_store.is_initialised(),
-    );
-    let (cluster_feature_level, max_supported_level) = (
-        cluster_state_machine.read(|table, _| cluster_level(table))?,
-        Level::process_max(),
-    );
+    let cluster_state_machine = cluster_group_storage.state_machine.clone();
+    let is_bootstrapped = cluster_group_storage.log_store.is_initialised();
+    let cluster_feature_level = cluster_state_machine.read(|table, _| cluster_level(table))?;
+    let max_supported_level = Level::process_max();
     if cluster_feature_level > max_supported_level {
         return Err(StartError::UnsupportedFeatureLevel {
             cluster_level: cluster_feature_level,

@@ -87,10 +87,8 @@ pub(in crate::server) fn adopt_stored_id(config: &mut MetadataServerConfig) -> b
     else {
         return false;
     };
-    let (recorded_configured_id, is_id_of_other_peer) = (
-        read_configured_id(&config.dir),
-        config.peers.contains_key(&stored_id),
-    );
+    let recorded_configured_id = read_configured_id(&config.dir);
+    let is_id_of_other_peer = config.peers.contains_key(&stored_id);
     let is_own_directory = match recorded_configured_id {
         Some(recorded_configured_id) => {
             recorded_configured_id == config.id && (config.replace_lost || !is_id_of_other_peer)

@@ -69,10 +69,8 @@ pub fn key_slots_batch(table: &dyn Table) -> Result<ConfigBatch, TableError> {
 }
 
 fn empty_batch(table: &dyn Table) -> Result<ConfigBatch, TableError> {
-    let (version, identities_revision) = (
-        ClusterCounters::load(table)?.config_version,
-        identities::load_revision(table)?,
-    );
+    let version = ClusterCounters::load(table)?.config_version;
+    let identities_revision = identities::load_revision(table)?;
     Ok(ConfigBatch {
         version,
         identities_revision,
@@ -130,7 +128,8 @@ fn read_changed_entries(
 ) -> Result<Option<ConfigBatch>, TableError> {
     let mut batch = empty_batch(table)?;
     let newest_version = std::mem::replace(&mut batch.version, base_version);
-    let (mut seen_keys, mut batch_bytes) = (BTreeSet::new(), 0);
+    let mut seen_keys = BTreeSet::new();
+    let mut batch_bytes = 0;
     while batch.version < newest_version && batch_bytes < max_bytes {
         batch.version.0 += 1;
         let change_log_key = keys::state_with_number(tag::CONFIG_LOG, batch.version.0);

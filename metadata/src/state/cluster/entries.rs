@@ -129,10 +129,8 @@ impl ClusterTxn<'_> {
         if !self.tracks_config_entries() {
             return Ok(());
         }
-        let (config_version, changed_keys) = (
-            self.counters.config_version.0,
-            std::mem::take(&mut self.changed_keys),
-        );
+        let config_version = self.counters.config_version.0;
+        let changed_keys = std::mem::take(&mut self.changed_keys);
         rows::put(
             self.table,
             Space::State,

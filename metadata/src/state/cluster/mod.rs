@@ -155,11 +155,9 @@ pub fn cluster_overview(table: &dyn Table) -> Result<ClusterOverview, TableError
         Ok(())
     })?;
     let cluster_id = ClusterIdentity::load(table)?.map(|identity| identity.cluster_id);
-    let (state_mark, feature_level, last_scrub_request_number) = (
-        bootstrap_mark::load_mark(table)?,
-        cluster_level(table)?,
-        load_scrub_request_number(table)?,
-    );
+    let state_mark = bootstrap_mark::load_mark(table)?;
+    let feature_level = cluster_level(table)?;
+    let last_scrub_request_number = load_scrub_request_number(table)?;
     let time_ms = settings::cluster_time_ms(table)?;
     Ok(ClusterOverview {
         cluster_id,
@@ -195,7 +193,8 @@ struct ClusterTxn<'a> {
 
 impl<'a> ClusterTxn<'a> {
     fn load(table: &'a mut dyn TableMut) -> Result<Self, TableError> {
-        let (counters, feature_level) = (ClusterCounters::load(table)?, cluster_level(table)?);
+        let counters = ClusterCounters::load(table)?;
+        let feature_level = cluster_level(table)?;
         Ok(Self {
             table,
             counters,

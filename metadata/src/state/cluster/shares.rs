@@ -26,10 +26,8 @@ pub(super) fn distribute_quota(
     //
     // Once any metadata group has been split, every group must get a share. Otherwise a caller that
     // is unaware of the split would leave the new group without a limit.
-    let (object_group_count, has_any_group_split) = (
-        splitting::object_group_count(txn.table)?,
-        splitting::any_group_was_split(txn.table)?,
-    );
+    let object_group_count = splitting::object_group_count(txn.table)?;
+    let has_any_group_split = splitting::any_group_was_split(txn.table)?;
     let has_share = |group_id| {
         shares
             .iter()

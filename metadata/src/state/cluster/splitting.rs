@@ -144,15 +144,10 @@ pub(super) fn start(
     if let Some(row) = load_split_row(txn.table)? {
         return Ok(Err(ClusterRejection::SplitInProgress(row.parent_id)));
     }
-    let (
-        current_group_count,
-        KeySlotAssignment {
-            key_slot_owners, ..
-        },
-    ) = (
-        object_group_count(txn.table)?,
-        load_slot_assignment(txn.table)?,
-    );
+    let current_group_count = object_group_count(txn.table)?;
+    let KeySlotAssignment {
+        key_slot_owners, ..
+    } = load_slot_assignment(txn.table)?;
     if current_group_count >= METADATA_GROUPS_MAX {
         return Ok(Err(ClusterRejection::InvalidGroupCount));
     }
@@ -236,7 +231,8 @@ pub(super) fn divide_key_slots(
         .split_history
         .parents
         .insert(child_id, row.parent_id);
-    let (parent_id, key_slot_owners) = (row.parent_id, assignment.key_slot_owners.clone());
+    let parent_id = row.parent_id;
+    let key_slot_owners = assignment.key_slot_owners.clone();
     let fence = if txn.cluster_feature_level >= SPLIT_QUOTA_SHARES_LEVEL {
         Fence::SplitWithShares {
             parent: parent_id,

@@ -90,7 +90,8 @@ fn group_extents_by_part(
 ) -> Result<Vec<Vec<Extent>>, IndexRejection> {
     let mut remaining_extents = extents.iter();
     let take_part_extents = |part_ref: &PartRef| {
-        let (mut part_extents, mut remaining_bytes) = (Vec::new(), part_ref.bytes);
+        let mut part_extents = Vec::new();
+        let mut remaining_bytes = part_ref.bytes;
         while remaining_bytes > 0 {
             let extent = remaining_extents.next()?;
             remaining_bytes = remaining_bytes.checked_sub(extent.bytes.into())?;

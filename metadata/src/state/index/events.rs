@@ -100,10 +100,8 @@ pub(super) fn remove_events(
         return Ok(Ok(IndexSuccess::Done));
     };
     let old_backlog = backlog.clone();
-    let (start_key, end_key) = (
-        keys::event(notification_target, None),
-        keys::event(notification_target, Some(end_event_number)),
-    );
+    let start_key = keys::event(notification_target, None);
+    let end_key = keys::event(notification_target, Some(end_event_number));
     let mut removed_keys = Vec::new();
     rows::scan_prefix(
         txn.table,
@@ -189,7 +187,8 @@ pub(super) fn list_events(
     max_events: u32,
 ) -> Result<EventPage, TableError> {
     let backlogs = EventOutbox::load(table)?.backlogs_by_target;
-    let (start_key, mut events) = (keys::event(notification_target, None), Vec::new());
+    let start_key = keys::event(notification_target, None);
+    let mut events = Vec::new();
     rows::scan_prefix(
         table,
         Space::State,

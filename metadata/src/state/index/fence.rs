@@ -229,7 +229,8 @@ fn prune_replies(
             sequence,
         })
     };
-    let (end_key, mut pruned_keys) = (reply_key(end_sequence), Vec::new());
+    let end_key = reply_key(end_sequence);
+    let mut pruned_keys = Vec::new();
     txn.table
         .scan(Space::Replies, &reply_key(start_sequence), &mut |key, _| {
             if key >= end_key.as_slice() || pruned_keys.len() == REPLIES_PRUNED_PER_COMMAND_MAX {

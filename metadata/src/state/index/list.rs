@@ -25,10 +25,8 @@ pub(super) fn list_objects(
         .as_deref()
         .filter(|delimiter| !delimiter.is_empty());
     let row_key_prefix = keys::object(request.bucket, &request.prefix);
-    let (mut scan_start_key, owned_key_slots) = (
-        page_start_key(request, delimiter, &row_key_prefix),
-        slots::ownership_filter(table)?,
-    );
+    let mut scan_start_key = page_start_key(request, delimiter, &row_key_prefix);
+    let owned_key_slots = slots::ownership_filter(table)?;
     loop {
         let mut seek_key = None;
         rows::scan_prefix(
@@ -109,7 +107,8 @@ pub(super) fn common_prefix<'a>(
     prefix: &str,
     delimiter: Option<&str>,
 ) -> Option<&'a str> {
-    let (delimiter, rest) = (delimiter?, key.strip_prefix(prefix)?);
+    let delimiter = delimiter?;
+    let rest = key.strip_prefix(prefix)?;
     let delimiter_position = rest.find(delimiter)?;
     key.get(..prefix.len() + delimiter_position + delimiter.len())
 }
@@ -125,10 +124,8 @@ fn decode_list_entry(key: &str, encoded_row: &[u8]) -> Result<ListEntry, TableEr
             ..
         },
     ) = VersionRow::decode_head(encoded_row)?;
-    let (key, checksum_kinds) = (
-        key.to_owned(),
-        checksums.iter().map(|checksum| checksum.kind).collect(),
-    );
+    let key = key.to_owned();
+    let checksum_kinds = checksums.iter().map(|checksum| checksum.kind).collect();
     Ok(match attributes.storage_class {
         None => ListEntry::Object {
             key,

@@ -49,7 +49,8 @@ pub(super) fn list_versions_page(
         },
     )?;
     merging_cursor.seek_to_start(delimiter)?;
-    let (mut last_key, mut page_bytes) = (None, 0);
+    let mut last_key = None;
+    let mut page_bytes = 0;
     while let Some(ListedVersion {
         object_key,
         mut attributes,
@@ -222,7 +223,8 @@ impl<'a> MergingCursor<'a> {
         request: &'a ListVersionsRequest,
         readahead_rows: usize,
     ) -> Result<Self, TableError> {
-        let (bucket_id, prefix) = (request.bucket, request.prefix.as_str());
+        let bucket_id = request.bucket;
+        let prefix = request.prefix.as_str();
         let parse_current_key = |row_key: &[u8]| {
             row_key
                 .get(8..)

@@ -523,8 +523,8 @@ fn apply_client_command(
             stripes,
             attributes,
         } => {
-            let (bucket_and_key, insertion) =
-                ((*bucket, key), Some(VersionInsertion::Copied(attributes)));
+            let bucket_and_key = (*bucket, key);
+            let insertion = Some(VersionInsertion::Copied(attributes));
             match &manifest.body {
                 body if attributes.is_marker
                     && (manifest.size > 0 || *body != Body::Extents(Vec::new())) =>

@@ -161,10 +161,8 @@ pub(super) fn complete(
         manifest_version: command_id,
         etag: manifest.etag,
     };
-    let (parts_usage, object_usage) = (
-        Usage::of_parts(all_parts_bytes),
-        Usage::of_object(manifest.size),
-    );
+    let parts_usage = Usage::of_parts(all_parts_bytes);
+    let object_usage = Usage::of_object(manifest.size);
     let success = match insertion {
         None => {
             reject!(current_object.check_replaceable(txn)?);
@@ -236,10 +234,8 @@ pub(super) fn abort(
 ) -> Result<IndexReply, TableError> {
     reject!(check_bucket_and_key(txn, bucket_and_key)?);
     reject!(check_upload_exists(txn, bucket_and_key, upload_id)?);
-    let (upload_row_key, (parts_bytes, _)) = (
-        open_upload_key(bucket_and_key, upload_id),
-        usage::parts_size_and_count(txn.table, upload_id)?,
-    );
+    let upload_row_key = open_upload_key(bucket_and_key, upload_id);
+    let (parts_bytes, _) = usage::parts_size_and_count(txn.table, upload_id)?;
     let parts_usage = Usage::of_parts(parts_bytes);
     usage::record_change(
         txn.table,

@@ -29,11 +29,9 @@ pub(super) fn stripe_states(
     if stripe_ids.is_empty() {
         return Ok(Vec::new());
     }
-    let (head, lease_rows, ancestor_group_ids) = (
-        GroupHead::load(table)?,
-        rows::load_lease_rows(table)?,
-        slots::load_ancestor_group_ids(table)?,
-    );
+    let head = GroupHead::load(table)?;
+    let lease_rows = rows::load_lease_rows(table)?;
+    let ancestor_group_ids = slots::load_ancestor_group_ids(table)?;
     let stripe_state = |stripe_id: &StripeId| {
         if stripe_id.meta_group != head.group_id
             && !ancestor_group_ids.contains(&stripe_id.meta_group)

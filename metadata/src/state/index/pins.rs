@@ -78,7 +78,9 @@ pub(super) fn remove_stale_pins(
     start_key: &[u8],
     row_budget: &mut usize,
 ) -> Result<Option<Vec<u8>>, TableError> {
-    let (prefix, mut pins, mut next_key) = (keys::state(tag::PIN), Vec::new(), None);
+    let prefix = keys::state(tag::PIN);
+    let mut pins = Vec::new();
+    let mut next_key = None;
     rows::scan_prefix(
         txn.table,
         Space::State,

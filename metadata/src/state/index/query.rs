@@ -286,7 +286,8 @@ fn query_objects(
     bucket_id: BucketId,
     keys_and_ranges: &[(ObjectKey, (u64, u64))],
 ) -> Result<Vec<Option<ObjectView>>, TableError> {
-    let (mut views, mut response_bytes) = (Vec::new(), 0_usize);
+    let mut views = Vec::new();
+    let mut response_bytes = 0_usize;
     let mut cached_stripe_row = None;
     for (key, range) in keys_and_ranges.iter().take(BATCH_ITEMS_MAX) {
         let view = match versions::find_version(table, (bucket_id, key), None)? {
@@ -373,7 +374,8 @@ fn build_part_view(
     let Body::Parts { upload, parts } = &row.manifest.body else {
         return build_object_view(table, row, Some((0, u64::MAX)));
     };
-    let (mut part_offset, mut requested_part) = (0, None);
+    let mut part_offset = 0;
+    let mut requested_part = None;
     for (position, part_ref) in (1..).zip(parts) {
         if position == part_position {
             requested_part = Some(*part_ref);
@@ -599,7 +601,8 @@ fn list_uploads(
         }
     };
     let limit = (limit as usize).min(LIST_KEYS_MAX);
-    let (mut upload_views, owned_key_slots) = (Vec::new(), slots::ownership_filter(table)?);
+    let mut upload_views = Vec::new();
+    let owned_key_slots = slots::ownership_filter(table)?;
     rows::scan_prefix(
         table,
         Space::Uploads,
@@ -658,7 +661,8 @@ fn list_upload_parts(
         return Ok(None);
     };
     let limit = limit.min(PARTS_MAX) as usize;
-    let (mut parts, mut has_more) = (Vec::new(), false);
+    let mut parts = Vec::new();
+    let mut has_more = false;
     let start_key = keys::part(upload_id, after_part_number.saturating_add(1));
     rows::scan_prefix(
         table,
@@ -685,7 +689,8 @@ fn list_upload_parts(
 }
 
 fn is_bucket_empty(table: &dyn Table, bucket_id: BucketId) -> Result<bool, TableError> {
-    let (mut is_empty, owned_key_slots) = (true, slots::ownership_filter(table)?);
+    let mut is_empty = true;
+    let owned_key_slots = slots::ownership_filter(table)?;
     let object_prefix = keys::object(bucket_id, "");
     let noncurrent_prefix = keys::noncurrent_of_prefix(bucket_id, "");
     let upload_prefix = keys::uploads_of_prefix(upload_tag::OPEN, bucket_id, "");

@@ -116,7 +116,8 @@ fn next_releasable_item(
 pub(super) fn oldest_pending_release(
     table: &dyn Table,
 ) -> Result<Option<PendingRelease>, TableError> {
-    let (head, mut oldest_log_index) = (GroupHead::load(table)?, None);
+    let head = GroupHead::load(table)?;
+    let mut oldest_log_index = None;
     table.scan(
         Space::ReleaseQueue,
         &head.freed_below_index.to_be_bytes(),

@@ -33,8 +33,10 @@ pub(super) fn find_candidates(
     object_bytes_max: u32,
 ) -> Result<RepackPage, TableError> {
     let start_key = start_after.map_or(Vec::new(), |start_after| [start_after, &[0]].concat());
-    let (mut small_objects, mut row_count, mut last_key, mut has_more) =
-        (Vec::new(), 0, None, false);
+    let mut small_objects = Vec::new();
+    let mut row_count = 0;
+    let mut last_key = None;
+    let mut has_more = false;
     let owned_key_slots = slots::ownership_filter(table)?;
     table.scan(Space::Objects, &start_key, &mut |row_key, value| {
         has_more = row_count == limit.min(SCANNED_ROWS_MAX);

@@ -86,10 +86,8 @@ fn change_task(
     else {
         return Ok(Err(IndexRejection::NoSuchVersion));
     };
-    let (bucket_id, task_id) = (
-        bucket_and_key.0,
-        TaskId::new(bucket_and_key.0, bucket_and_key.1.as_str(), version_id),
-    );
+    let bucket_id = bucket_and_key.0;
+    let task_id = TaskId::new(bucket_and_key.0, bucket_and_key.1.as_str(), version_id);
     let pending_task = queue::load_task(txn.table, TaskState::Pending, task_id)?;
     let is_pending_at_revision = |revision: &u64| {
         pending_task
@@ -208,7 +206,8 @@ fn enqueue_next_scan_batch(
         let VersionListEntry::Version(entry) = entry else {
             continue;
         };
-        let (attributes, mut filters) = (&entry.attributes, scan.filters.iter());
+        let attributes = &entry.attributes;
+        let mut filters = scan.filters.iter();
         let is_selected = filters
             .find(|filter| filter.matches(&entry.key, attributes))
             .is_some_and(|filter| {

@@ -375,7 +375,8 @@ fn list_pending_tasks(
     start_after: Option<&[u8]>,
 ) -> Result<Vec<(Vec<u8>, Task)>, TableError> {
     let age_prefix = RowKind::ByAge.bucket_prefix(bucket_id);
-    let (mut tasks, mut last_task_row_keys) = (Vec::new(), BTreeMap::<ObjectKey, Vec<u8>>::new());
+    let mut tasks = Vec::new();
+    let mut last_task_row_keys = BTreeMap::<ObjectKey, Vec<u8>>::new();
     for (cursor, key) in rows_after::<ObjectKey>(table, &age_prefix, start_after, PAGE_TASKS_MAX)? {
         let prefix = RowKind::Pending.object_prefix(bucket_id, key.as_str());
         let last_task_row_key = last_task_row_keys.get(&key).map(Vec::as_slice);

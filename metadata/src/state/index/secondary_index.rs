@@ -255,14 +255,16 @@ fn scan_selectors(
     (start_after, end_id): (Option<StripeId>, Option<StripeId>),
     per_selector_limit: usize,
 ) -> Result<StripePage<(StripeId, StripeSelector)>, TableError> {
-    let (mut entries, mut cutoff_id, mut selector_index): (Vec<(StripeId, StripeSelector)>, _, _) =
-        (Vec::new(), None, 0);
+    let mut entries: Vec<(StripeId, StripeSelector)> = Vec::new();
+    let mut cutoff_id = None;
+    let mut selector_index = 0;
     while let Some(selector) = selectors.get(selector_index).copied() {
         let mut start_key = keys::stripe_index_entry(selector, start_after);
         if start_after.is_some() {
             start_key.push(0);
         }
-        let (mut entry_count, mut next_selector_index) = (0, selectors.len());
+        let mut entry_count = 0;
+        let mut next_selector_index = selectors.len();
         table.scan(Space::State, &start_key, &mut |key, _| {
             let Some((entry_selector, stripe_id)) = keys::parse_stripe_index_entry(key) else {
                 return Ok(ScanControl::Stop);
@@ -309,7 +311,8 @@ pub fn is_stripe_index_consistent(table: &dyn Table) -> Result<bool, TableError>
     let Some(last_indexed_id) = load_backfill_progress(table)? else {
         return Ok(true);
     };
-    let (mut expected_keys, mut actual_keys) = (Vec::new(), Vec::new());
+    let mut expected_keys = Vec::new();
+    let mut actual_keys = Vec::new();
     table.scan(Space::Stripes, &[], &mut |_, value| {
         let row: StripeRow = rows::decode(value)?;
         expected_keys.extend(

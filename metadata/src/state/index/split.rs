@@ -84,10 +84,8 @@ pub(super) fn apply_split(
     always_divides_quota_shares: bool,
 ) -> Result<(), TableError> {
     let own_group_id = txn.head.group_id;
-    let (old_slot_map, new_slot_map) = (
-        KeySlotMap::load(txn.table, own_group_id)?,
-        KeySlotMap::new(own_group_id, slot_owners),
-    );
+    let old_slot_map = KeySlotMap::load(txn.table, own_group_id)?;
+    let new_slot_map = KeySlotMap::new(own_group_id, slot_owners);
     let was_owned = |slot| {
         old_slot_map
             .as_ref()
@@ -259,8 +257,10 @@ fn scan_unowned_rows(
     } else {
         [start_after, &[0]].concat()
     };
-    let (mut unowned_rows, mut last_key, mut scanned_count, mut has_more) =
-        (Vec::new(), None, 0, false);
+    let mut unowned_rows = Vec::new();
+    let mut last_key = None;
+    let mut scanned_count = 0;
+    let mut has_more = false;
     rows::scan_prefix(table, space, prefix, &start_key, &mut |key, value| {
         has_more = scanned_count == limit;
         if has_more {

@@ -179,10 +179,8 @@ pub(super) fn record_move(
     let Some(progress) = load_backfill_progress(table)? else {
         return Ok(());
     };
-    let (was_counted, is_counted) = (
-        progress.has_covered(UsageRow::Version(old_row_key)),
-        progress.has_covered(UsageRow::Version(new_row_key)),
-    );
+    let was_counted = progress.has_covered(UsageRow::Version(old_row_key));
+    let is_counted = progress.has_covered(UsageRow::Version(new_row_key));
     let usage_or_zero = |is_included: bool| {
         if is_included {
             Usage::of_object(object_bytes)
@@ -219,10 +217,8 @@ pub(super) fn check_quota(
             },
         ..
     } = load_bucket_usage(table, bucket)?;
-    let (added_usage, total_usage) = (
-        new_usage.saturating_sub(old_usage),
-        used.saturating_add(new_usage).saturating_sub(old_usage),
-    );
+    let added_usage = new_usage.saturating_sub(old_usage);
+    let total_usage = used.saturating_add(new_usage).saturating_sub(old_usage);
     let exceeds_limit = |added_amount: u64, total_amount: u64, limit: Option<u64>| {
         added_amount > 0 && limit.is_some_and(|limit| total_amount > limit)
     };
@@ -281,7 +277,9 @@ pub(super) fn parts_size_and_count(
     table: &dyn Table,
     upload_id: UploadId,
 ) -> Result<(u64, u64), TableError> {
-    let (prefix, mut total_bytes, mut part_count) = (keys::encode_command_id(upload_id.0), 0u64, 0);
+    let prefix = keys::encode_command_id(upload_id.0);
+    let mut total_bytes = 0u64;
+    let mut part_count = 0;
     rows::scan_prefix(table, Space::Parts, &prefix, &prefix, &mut |_, value| {
         total_bytes =
             total_bytes.saturating_add(rows::decode_leading_fields::<PartHead>(value)?.size);
@@ -357,8 +355,10 @@ fn sum_version_usage(
     max_rows: usize,
     should_count: &RowFilter<'_>,
 ) -> Result<(UsageByBucket, UsageBackfillProgress), TableError> {
-    let (mut usage_by_bucket, mut last_key, mut row_count, mut reached_end) =
-        (UsageByBucket::new(), Vec::new(), 0, true);
+    let mut usage_by_bucket = UsageByBucket::new();
+    let mut last_key = Vec::new();
+    let mut row_count = 0;
+    let mut reached_end = true;
     table.scan(Space::Objects, start_key, &mut |key, value| {
         if row_count == max_rows {
             reached_end = false;
@@ -394,8 +394,10 @@ fn sum_upload_usage(
     max_rows: usize,
     should_count: &RowFilter<'_>,
 ) -> Result<(UsageByBucket, UsageBackfillProgress), TableError> {
-    let (mut usage_by_bucket, mut last_key, mut row_budget, mut reached_end) =
-        (UsageByBucket::new(), Vec::new(), max_rows as u64, true);
+    let mut usage_by_bucket = UsageByBucket::new();
+    let mut last_key = Vec::new();
+    let mut row_budget = max_rows as u64;
+    let mut reached_end = true;
     table.scan(Space::Uploads, start_key, &mut |key, _| {
         if key.first() != Some(&upload_tag::OPEN) {
             return Ok(ScanControl::Stop);
@@ -436,7 +438,8 @@ pub fn is_usage_consistent(table: &dyn Table) -> Result<bool, TableError> {
     let key_ownership = slots::ownership_filter(table)?;
     let is_counted =
         |row: UsageRow<'_>| progress.has_covered(row) && is_owned(key_ownership.as_ref(), row);
-    let (mut scanned_usage, mut stored_usage) = (UsageByBucket::new(), UsageByBucket::new());
+    let mut scanned_usage = UsageByBucket::new();
+    let mut stored_usage = UsageByBucket::new();
     table.scan(Space::Objects, &[], &mut |key, value| {
         if let Some(bucket) =
             keys::bucket_of_version(key).filter(|_| is_counted(UsageRow::Version(key)))

@@ -61,7 +61,8 @@ pub(super) fn find_version(
     bucket_and_key: BucketAndKey<'_>,
     version_ref: Option<VersionRef>,
 ) -> Result<Option<FoundVersion>, TableError> {
-    let (bucket, key) = (bucket_and_key.0, bucket_and_key.1.as_str());
+    let bucket = bucket_and_key.0;
+    let key = bucket_and_key.1.as_str();
     let current_row = VersionRow::get(table, &keys::object(bucket, key))?;
     let is_requested = |id| version_ref.is_none_or(|version_ref| version_ref.matches(id));
     if let Some(row) = current_row.filter(|row| is_requested(row.attributes.id)) {
@@ -98,7 +99,8 @@ fn newest_noncurrent_id(
     table: &dyn Table,
     (bucket, key): BucketAndKey<'_>,
 ) -> Result<Option<VersionId>, TableError> {
-    let (prefix, mut newest_id) = (keys::noncurrent_of_key(bucket, key.as_str()), None);
+    let prefix = keys::noncurrent_of_key(bucket, key.as_str());
+    let mut newest_id = None;
     rows::scan_prefix(table, Space::Objects, &prefix, &prefix, &mut |_, value| {
         newest_id = Some(VersionRow::decode_head(value)?.0.id);
         Ok(ScanControl::Stop)
@@ -554,7 +556,8 @@ fn has_no_other_version(
     table: &dyn Table,
     (bucket, key): BucketAndKey<'_>,
 ) -> Result<bool, TableError> {
-    let (prefix, mut version_count) = (keys::noncurrent_of_key(bucket, key.as_str()), 0);
+    let prefix = keys::noncurrent_of_key(bucket, key.as_str());
+    let mut version_count = 0;
     version_count += u32::from(
         table
             .get(Space::Objects, &keys::object(bucket, key.as_str()))?

@@ -229,8 +229,8 @@ fn incremental_backups_are_kept_with_their_base_and_can_finish_during_a_full_bac
     );
     assert_eq!(group_0.retained_backup_numbers(), [2, 3, 4, 5, 6]);
     // Starting a full backup supersedes any unfinished one, which is presumed abandoned.
-    let (abandoned_backup, third_full_backup) =
-        (group_0.start_backup(true), group_0.start_backup(true));
+    let abandoned_backup = group_0.start_backup(true);
+    let third_full_backup = group_0.start_backup(true);
     assert_eq!(
         group_0.run(finish_backup_command(abandoned_backup, 50, true, 0)),
         Err(ClusterRejection::BackupSuperseded)
@@ -289,8 +289,8 @@ fn restore_keeps_needed_backups_and_starts_new_series() {
     let earlier_table = group_0.table.clone();
     // Go back to the earlier tables, as a restore of `incremental_backup` would. Those tables do
     // not list the second full backup, although `incremental_backup` depends on it.
-    let (second_full_backup, incremental_backup) =
-        (group_0.start_backup(true), group_0.start_backup(false));
+    let second_full_backup = group_0.start_backup(true);
+    let incremental_backup = group_0.start_backup(false);
     group_0.table = earlier_table;
     let newest_backup = BackupInfo {
         applied_indexes: vec![(MetaGroupId(1), 30)],
@@ -374,10 +374,8 @@ fn restore_never_reissues_ids() {
             cluster_config(&table).unwrap().version.0,
         )
     };
-    let (first_restore, second_restore) = (
-        versions_after_restore_at(1_800_000_000),
-        versions_after_restore_at(1_800_000_001),
-    );
+    let first_restore = versions_after_restore_at(1_800_000_000);
+    let second_restore = versions_after_restore_at(1_800_000_001);
     assert!(
         first_restore.0 + 60_000 < second_restore.0 && first_restore.1 + 60_000 < second_restore.1,
         "the second restore should have a much higher epoch and config version: {first_restore:?}, then {second_restore:?}"
@@ -422,7 +420,8 @@ fn restore_detects_replaced_disk_after_earlier_replacements() {
 
 #[test]
 fn fences_resume_after_restore_unless_a_group_is_ahead_or_too_far_behind() {
-    let (mut group_0, group_ids) = (GroupZero::new(), [MetaGroupId(1), MetaGroupId(2)]);
+    let mut group_0 = GroupZero::new();
+    let group_ids = [MetaGroupId(1), MetaGroupId(2)];
     let mut group_replicas = group_ids.map(super::cluster::empty_replica);
     for (group, replica) in group_ids.into_iter().zip(&mut group_replicas) {
         group_0.deliver_pending_fences(group, replica);
@@ -432,10 +431,8 @@ fn fences_resume_after_restore_unless_a_group_is_ahead_or_too_far_behind() {
     group_0.deliver_pending_fences(group_ids[0], &mut group_replicas[0]);
     let last_fence_number =
         |replica: &super::Replica| load_last_fence_number(&replica.table).unwrap();
-    let (newer_fence_number, older_fence_number) = (
-        last_fence_number(&group_replicas[0]),
-        last_fence_number(&group_replicas[1]),
-    );
+    let newer_fence_number = last_fence_number(&group_replicas[0]);
+    let older_fence_number = last_fence_number(&group_replicas[1]);
     assert!(newer_fence_number > older_fence_number);
     let mut restored_table = group_0.table.clone();
     let last_fences = [

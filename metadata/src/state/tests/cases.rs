@@ -341,7 +341,8 @@ fn objects_can_share_a_stripe() {
             ..extent
         };
         let manifest = manifest(command_id, 10, etag(1), Body::Extents(vec![extent]));
-        let (key, stripes) = (key(key_name), vec![stripe_row.clone()]);
+        let key = key(key_name);
+        let stripes = vec![stripe_row.clone()];
         let put = IndexCommand::PutObject {
             bucket: BUCKET,
             key,

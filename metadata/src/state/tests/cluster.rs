@@ -438,8 +438,8 @@ fn new_lease_ends_only_leases_of_the_same_holder() {
 #[test]
 fn fences_reach_all_groups_in_order_and_are_pruned() {
     let mut group_0 = GroupZero::new();
-    let (mut replica_1, mut replica_2) =
-        (empty_replica(MetaGroupId(1)), empty_replica(MetaGroupId(2)));
+    let mut replica_1 = empty_replica(MetaGroupId(1));
+    let mut replica_2 = empty_replica(MetaGroupId(2));
     let Ok(ClusterSuccess::Lease(lease)) =
         group_0.run(ClusterCommand::GrantLease { holder: "g".into() })
     else {

@@ -115,10 +115,8 @@ fn owner_at_settings_limit_can_change_access_control_and_does_not_block_other_ow
     for name in ["team", "admin"] {
         put_user(&mut group_0, name).unwrap();
     }
-    let (team_bucket_ids, root_bucket_id) = (
-        create_buckets(&mut group_0, 66, "team"),
-        create_buckets(&mut group_0, 1, "root")[0],
-    );
+    let team_bucket_ids = create_buckets(&mut group_0, 66, "team");
+    let root_bucket_id = create_buckets(&mut group_0, 1, "root")[0];
     let large_document_bytes =
         BUCKET_SETTINGS_EXEMPT_BYTES + OWNER_SETTINGS_BYTES_MAX as usize / 64;
     for bucket in &team_bucket_ids[..64] {
@@ -400,7 +398,8 @@ fn incremental_updates_reproduce_current_config() {
         ),
         (
             &|group_0| {
-                let (child_group, voters) = (MetaGroupId(3), [1].into());
+                let child_group = MetaGroupId(3);
+                let voters = [1].into();
                 group_0
                     .run(ClusterCommand::SplitGroup {
                         group: MetaGroupId(1),
@@ -484,7 +483,9 @@ fn config_pages_and_updates_are_limited_in_size() {
     set_identity_document(&mut group_0, "user/a", Some("text")).unwrap();
     let current_config = cluster_config(&group_0.table).unwrap();
 
-    let (mut config, mut cursor, mut page_count) = (Config::default(), None, 0);
+    let mut config = Config::default();
+    let mut cursor = None;
+    let mut page_count = 0;
     while page_count == 0 || cursor.is_some() {
         let page = config_page(&group_0.table, cursor.as_ref()).unwrap();
         cursor = page
@@ -499,7 +500,8 @@ fn config_pages_and_updates_are_limited_in_size() {
         "reading all pages should reproduce the config and take 4 pages; took {page_count}"
     );
 
-    let (mut config, mut batch_count) = (Config::clone(&initial_config), 0);
+    let mut config = Config::clone(&initial_config);
+    let mut batch_count = 0;
     while config.version < current_config.version {
         let update_batch = config_updates(&group_0.table, config.version)
             .unwrap()

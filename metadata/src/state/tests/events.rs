@@ -37,10 +37,8 @@ fn put_with_notification(
     let command_id = id(1, command_sequence);
     let (stripes, extents) = stripes_with_extents(command_id, 10);
     let manifest = manifest(command_id, 10, super::etag(1), Body::Extents(extents));
-    let (precondition, new_version) = (
-        Precondition::None,
-        new_version_with_notification(target_name, EventKind::Put),
-    );
+    let precondition = Precondition::None;
+    let new_version = new_version_with_notification(target_name, EventKind::Put);
     let command = IndexCommand::PutVersion {
         bucket: BUCKET,
         key: key(key_name),
@@ -69,11 +67,9 @@ fn remove_events(
     delivery_error: &str,
     dropped_event_numbers: &[u64],
 ) {
-    let (target_name, error, dropped_event_numbers) = (
-        target_name.into(),
-        delivery_error.into(),
-        dropped_event_numbers.to_vec(),
-    );
+    let target_name = target_name.into();
+    let error = delivery_error.into();
+    let dropped_event_numbers = dropped_event_numbers.to_vec();
     let command = IndexCommand::RemoveEvents {
         notification_target: target_name,
         below_event_number: delivered_below,

@@ -64,7 +64,8 @@ fn stripe_is_garbage_only_when_no_commit_can_reference_it() {
         stripe_id(1, 4000),
         stripe_id(2, 1),
     ];
-    let (undecided_state, garbage_state) = (StripeState::Undecided, StripeState::Garbage);
+    let undecided_state = StripeState::Undecided;
+    let garbage_state = StripeState::Garbage;
     assert_eq!(
         query_stripe_states(&replica, &stripe_ids),
         [

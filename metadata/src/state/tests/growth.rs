@@ -141,7 +141,8 @@ fn stale_or_invalid_slot_move_has_no_effect() {
         })
         .unwrap();
     let map_before = load_map(&group_0);
-    let (placement_group_id, shard_index) = (PlacementGroupId(0), ShardIndex::new(0).unwrap());
+    let placement_group_id = PlacementGroupId(0);
+    let shard_index = ShardIndex::new(0).unwrap();
     let source_disk = map_before.groups[0].slots[0].disk;
     let move_command = |epoch, old_disk, new_disk_id| ClusterCommand::MoveSlots {
         epoch,

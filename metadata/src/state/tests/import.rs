@@ -187,9 +187,8 @@ fn delete_marker_from_client_stays_current_when_versions_are_imported_later() {
 
 #[test]
 fn imported_null_version_replaces_only_an_older_imported_null_version() {
-    let (mut fixture, null_version_id) = (SingleKeyFixture::new(), |version_sequence| {
-        VersionId::imported(version_sequence, ForeignId::NULL)
-    });
+    let mut fixture = SingleKeyFixture::new();
+    let null_version_id = |version_sequence| VersionId::imported(version_sequence, ForeignId::NULL);
     fixture.insert_imported_version(null_version_id(5)).unwrap();
     assert_eq!(
         fixture.insert_imported_version(null_version_id(4)),

@@ -164,10 +164,8 @@ fn delimited_listing_costs_one_seek_per_prefix() {
     );
 
     // Listing a page of keys reads one more row than it returns.
-    let (seek_count, visited_row_count) = (
-        counting_table.seek_count.take(),
-        counting_table.visited_row_count.take(),
-    );
+    let seek_count = counting_table.seek_count.take();
+    let visited_row_count = counting_table.visited_row_count.take();
     assert!(seek_count > 0 && visited_row_count > 0);
     let request = ListRequest {
         prefix: "p3/".into(),

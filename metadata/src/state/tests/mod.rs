@@ -236,7 +236,8 @@ pub(super) fn delete_command(key_name: &str) -> IndexCommand {
 }
 
 pub(super) fn create_upload_command(key_name: &str) -> IndexCommand {
-    let (headers, checksum) = (Headers::default(), None);
+    let headers = Headers::default();
+    let checksum = None;
     IndexCommand::CreateUpload {
         bucket: BUCKET,
         key: key(key_name),

@@ -70,8 +70,10 @@ pub(super) enum Op {
 }
 
 pub(super) fn ops_strategy(max_ops: usize) -> impl Strategy<Value = Vec<Op>> {
-    let (lease_id, key_index, etag_seed, precondition_choice) =
-        (1..3u64, 0..OBJECT_KEYS.len(), 0..3u64, 0..5usize);
+    let lease_id = 1..3u64;
+    let key_index = 0..OBJECT_KEYS.len();
+    let etag_seed = 0..3u64;
+    let precondition_choice = 0..5usize;
     let upload_index = 0..4usize;
     let op = prop_oneof![
         8 => (lease_id.clone(), key_index.clone(), etag_seed.clone(), precondition_choice.clone())
@@ -615,7 +617,8 @@ impl ModelHarness {
 
 /// Applies `ops` to a new replica, checking it against the model, and returns the replica.
 pub(super) fn run_ops_against_model(ops: &[Op]) -> Replica {
-    let (replica, model) = (Replica::new(), Model::default());
+    let replica = Replica::new();
+    let model = Model::default();
     let mut harness = ModelHarness {
         replica,
         model,

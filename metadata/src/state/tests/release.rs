@@ -529,7 +529,8 @@ fn large_object_segments_are_paginated() {
     replica
         .apply_envelope(&put_envelope(id(1, 1), "k", size, etag(1)))
         .unwrap();
-    let (mut offset, mut page_count) = (0, 0);
+    let mut offset = 0;
+    let mut page_count = 0;
     while offset < size {
         let query = IndexQuery::Segments {
             bucket: BUCKET,

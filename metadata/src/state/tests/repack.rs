@@ -10,7 +10,8 @@ const SMALL_OBJECT_BYTES: u32 = 100 << 10;
 
 /// Returns the keys of all repack candidates, scanning `rows_per_query` rows at a time.
 fn repack_candidates(replica: &Replica, rows_per_query: u32) -> Vec<String> {
-    let (mut keys, mut cursor) = (Vec::new(), None);
+    let mut keys = Vec::new();
+    let mut cursor = None;
     loop {
         let query = IndexQuery::Repackable {
             after: cursor,
@@ -52,7 +53,8 @@ fn put_ten_small_objects(replica: &mut Replica) {
             etag(1),
             Body::Extents(vec![extent]),
         );
-        let (key, precondition) = (key(&format!("ten/{object_index}")), Precondition::None);
+        let key = key(&format!("ten/{object_index}"));
+        let precondition = Precondition::None;
         let put = IndexCommand::PutObject {
             bucket: BUCKET,
             key,
@@ -116,7 +118,8 @@ fn noncurrent_versions_are_repack_candidates_unless_they_use_sse_c() {
     ]) {
         let command_id = id(1, sequence);
         let encryption = encryption_kind.map(|kind| {
-            let (data_key, key_id) = (vec![1], String::new());
+            let data_key = vec![1];
+            let key_id = String::new();
             Box::new(Encryption {
                 kind,
                 data_key,
@@ -171,10 +174,8 @@ fn repack_preserves_object_and_releases_old_extents() {
     replica
         .apply_envelope(&put_envelope(id(1, 1), "k", small_object_bytes, etag(1)))
         .unwrap();
-    let (first_repack, stale_repack) = (
-        repack_command(&replica, id(1, 2), "k"),
-        repack_command(&replica, id(2, 3), "k"),
-    );
+    let first_repack = repack_command(&replica, id(1, 2), "k");
+    let stale_repack = repack_command(&replica, id(2, 3), "k");
     assert_eq!(
         replica.run_command(id(1, 2), first_repack),
         Ok(IndexSuccess::Done)

@@ -121,7 +121,8 @@ fn complete_task(replica: &mut Replica, task: &Task, destination_version_id: &st
 }
 
 fn list_tasks(replica: &Replica, state: TaskState) -> Vec<TaskWithDestinationIds> {
-    let (mut task_views, mut cursor) = (Vec::new(), None);
+    let mut task_views = Vec::new();
+    let mut cursor = None;
     loop {
         let bucket = BUCKET;
         let query = IndexQuery::ReplicationTasks {
@@ -428,7 +429,8 @@ fn discarding_the_queue_is_rejected_if_config_version_is_stale() {
     put_version_with_status(&mut replica, "a", Some(Pending));
     replica.apply_fence(Fence::Config(ConfigVersion(2)));
     let mut discard_queue = |config_version| {
-        let (bucket, change) = (BUCKET, QueueChange::Discard);
+        let bucket = BUCKET;
+        let change = QueueChange::Discard;
         replica.apply_envelope(&Envelope {
             id: id(0, 0),
             config_version: ConfigVersion(config_version),
@@ -454,7 +456,8 @@ fn split_leaves_each_task_in_the_group_of_its_key() {
         .run_command(id(0, 0), IndexCommand::BuildStripeIndex { limit: 9 })
         .unwrap();
     parent_replica.backfill_usage(u32::MAX);
-    let (parent_keys, child_keys) = (find_key_names(5, false), find_key_names(7, true));
+    let parent_keys = find_key_names(5, false);
+    let child_keys = find_key_names(7, true);
     for key_name in parent_keys.iter().chain(&child_keys) {
         put_version_with_status(&mut parent_replica, key_name, Some(Pending));
     }

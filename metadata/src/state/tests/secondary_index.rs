@@ -66,7 +66,8 @@ fn matching_stripe_ids(
     selectors: &[StripeSelector],
     limit: u32,
 ) -> Option<Vec<StripeId>> {
-    let (mut stripe_ids, mut cursor) = (Vec::new(), None);
+    let mut stripe_ids = Vec::new();
+    let mut cursor = None;
     loop {
         let query = IndexQuery::StripesMatching {
             selectors: selectors.to_vec(),
@@ -192,8 +193,10 @@ fn stripe_id_query_returns_ids_in_range_for_given_placement_groups() {
         PlacementGroupId(4),
         PlacementGroupId(99),
     ];
-    let (start_after_id, last_id) = (rows[20].id, rows[170].id);
-    let (mut stripe_ids, mut cursor) = (Vec::new(), Some(start_after_id));
+    let start_after_id = rows[20].id;
+    let last_id = rows[170].id;
+    let mut stripe_ids = Vec::new();
+    let mut cursor = Some(start_after_id);
     while cursor.is_some() {
         let query = IndexQuery::StripeIds {
             placement_groups: placement_group_ids.clone(),
@@ -250,7 +253,8 @@ fn selector_query_reads_only_matching_rows() {
     backfill_stripe_index(&mut replica, 9);
     (1..=8000).for_each(|sequence| put_one_stripe_object(&mut replica, sequence));
     let measure_query = |selectors: &[StripeSelector]| {
-        let (row_count, seek_count) = (Cell::default(), Cell::default());
+        let row_count = Cell::default();
+        let seek_count = Cell::default();
         let counting_table = CountingTable {
             table: &replica.table,
             row_count,

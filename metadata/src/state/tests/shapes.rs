@@ -72,7 +72,8 @@ fn stripe_row_with_invalid_shard_layout_is_rejected() {
 
 #[test]
 fn commit_from_old_map_gets_no_override_for_an_omitted_shard() {
-    let (mut replica, epoch) = (Replica::new(), Epoch(2));
+    let mut replica = Replica::new();
+    let epoch = Epoch(2);
     let moves = [0, 9].map(|shard_index| SlotMove {
         placement_group: PlacementGroupId(0),
         shard_index: ShardIndex::new(shard_index).unwrap(),
@@ -131,7 +132,8 @@ fn shape_counts_stay_exact_while_rows_change_during_backfill() {
 
 #[test]
 fn restriping_replaces_one_part_unless_the_object_has_changed() {
-    let (mut replica, upload_id) = (Replica::new(), UploadId(id(1, 1)));
+    let mut replica = Replica::new();
+    let upload_id = UploadId(id(1, 1));
     replica
         .run_command(id(1, 1), create_upload_command("parts"))
         .unwrap();
@@ -160,7 +162,8 @@ fn restriping_replaces_one_part_unless_the_object_has_changed() {
             extents,
             stripes,
         };
-        let (key, version) = (key("parts"), VersionRef::Null);
+        let key = key("parts");
+        let version = VersionRef::Null;
         replica.run_command(
             id(1, sequence),
             IndexCommand::Restripe {

@@ -158,7 +158,8 @@ fn split_partitions_keys_without_loss_or_duplicates() {
         .run_command(id(0, 0), IndexCommand::BuildStripeIndex { limit: 9 })
         .unwrap();
     parent.backfill_usage(u32::MAX);
-    let (parent_keys, child_keys) = (find_key_names(9, false), find_key_names(9, true));
+    let parent_keys = find_key_names(9, false);
+    let child_keys = find_key_names(9, true);
     let mut last_sequence = 0;
     let mut next_command_id = || {
         last_sequence += 1;
@@ -183,7 +184,8 @@ fn split_partitions_keys_without_loss_or_duplicates() {
             bytes: 40,
         };
         let manifest = manifest(put_command_id, 40, etag(2), Body::Extents(vec![extent]));
-        let (precondition, stripes) = (Precondition::None, vec![shared_stripe.clone()]);
+        let precondition = Precondition::None;
+        let stripes = vec![shared_stripe.clone()];
         let command = IndexCommand::PutObject {
             bucket: BUCKET,
             key: key(key_name),
@@ -196,7 +198,8 @@ fn split_partitions_keys_without_loss_or_duplicates() {
     // Start three multipart uploads. Complete the first, and leave the other two in progress.
     let upload_ids: Vec<UploadId> = [&child_keys[1], &child_keys[2], &parent_keys[2]]
         .map(|key_name| {
-            let (create_id, put_part_id) = (next_command_id(), next_command_id());
+            let create_id = next_command_id();
+            let put_part_id = next_command_id();
             parent
                 .run_command(create_id, create_upload_command(key_name))
                 .unwrap();
@@ -247,7 +250,8 @@ fn split_partitions_keys_without_loss_or_duplicates() {
     for replica in [&parent, &child] {
         assert_consistent(replica);
     }
-    let (parent_usage, child_usage) = (bucket_usage(&parent).used, bucket_usage(&child).used);
+    let parent_usage = bucket_usage(&parent).used;
+    let child_usage = bucket_usage(&child).used;
     assert_eq!((parent_usage.objects, child_usage.objects), (9, 9));
     assert_eq!(parent_usage.bytes, 8 * 7 + 40 + 11 * MIB);
     assert_eq!(child_usage.bytes, 6 * 7 + 40 + 9 + 22 * MIB);
@@ -313,7 +317,8 @@ fn recorded_replies_survive_split_and_child_accepts_new_commands() {
     let mut parent = Replica::new();
     parent.backfill_usage(u32::MAX);
     let key_name = &find_key_names(1, true)[0];
-    let (put_command_id, delete_command_id) = (id(1, 1), id(1, 2));
+    let put_command_id = id(1, 1);
+    let delete_command_id = id(1, 2);
     let put = put_command(put_command_id, key_name, 7, etag(1), Precondition::Absent);
     let original_reply = parent.run_command(put_command_id, put.clone());
     let mut child = split_off_child(&mut parent, |_| {});

@@ -291,10 +291,8 @@ fn quota_distribution_requires_current_revision_and_ends_with_bucket() {
         ..Quota::default()
     };
     for quota in [old_quota, new_quota] {
-        let (name, text) = (
-            Quota::BUCKET_DOCUMENT_NAME.to_owned(),
-            Some(quota.to_string()),
-        );
+        let name = Quota::BUCKET_DOCUMENT_NAME.to_owned();
+        let text = Some(quota.to_string());
         let change = BucketChange::Document { name, text };
         group_0
             .run(ClusterCommand::ChangeBucket {

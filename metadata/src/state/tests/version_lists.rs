@@ -45,7 +45,8 @@ fn list_versions(table: &dyn Table, request: &ListVersionsRequest) -> VersionPag
 }
 
 fn versions_request(delimiter: Option<&str>, limit: u32) -> ListVersionsRequest {
-    let (prefix, delimiter) = (String::new(), delimiter.map(str::to_owned));
+    let prefix = String::new();
+    let delimiter = delimiter.map(str::to_owned);
     ListVersionsRequest {
         bucket: BUCKET,
         prefix,
@@ -187,10 +188,8 @@ proptest! {
 fn listing_skips_rows_under_common_prefixes_and_deleted_keys() {
     let mut table = MemoryTable::default();
     for key_number in 0..20_000u64 {
-        let (key_name, command_id) = (
-            format!("p{}/{key_number:05}", key_number % 10),
-            id(1, key_number),
-        );
+        let key_name = format!("p{}/{key_number:05}", key_number % 10);
+        let command_id = id(1, key_number);
         let manifest = manifest(command_id, 0, etag(1), Body::Extents(Vec::new()));
         let attributes = Attributes {
             id: VersionId::new(key_number + 1, 5),
@@ -212,10 +211,8 @@ fn listing_skips_rows_under_common_prefixes_and_deleted_keys() {
     };
     let page = list_versions(&counting_table, &versions_request(Some("/"), 1000));
     assert_eq!((page.entries.len(), page.has_more), (10, false));
-    let (seek_count, visited_row_count) = (
-        counting_table.seek_count.take(),
-        counting_table.visited_row_count.take(),
-    );
+    let seek_count = counting_table.seek_count.take();
+    let visited_row_count = counting_table.visited_row_count.take();
     assert!(
         seek_count <= 25 && visited_row_count <= 60,
         "{seek_count} seeks, {visited_row_count} rows"

@@ -69,7 +69,9 @@ enum Op {
 }
 
 fn ops_strategy() -> impl Strategy<Value = Vec<Op>> {
-    let (key_index, version_choice, upload_index) = (0..KEY_NAMES.len(), 0..6usize, 0..3usize);
+    let key_index = 0..KEY_NAMES.len();
+    let version_choice = 0..6usize;
+    let upload_index = 0..3usize;
     let op = prop_oneof![
         10 => (key_index.clone(), 0..9usize, 0..9usize)
             .prop_map(|(key_index, attributes_kind, precondition)| Op::Put { key_index, attributes_choice: attributes_kind, precondition_choice: precondition }),
@@ -687,15 +689,15 @@ struct ModelHarness {
 
 impl ModelHarness {
     fn new() -> Self {
-        let (mut replica, model) = (
-            Replica::new(),
-            Model {
-                now_ms: INITIAL_TIME_MS,
-                ..Model::default()
-            },
-        );
+        let mut replica = Replica::new();
+        let model = Model {
+            now_ms: INITIAL_TIME_MS,
+            ..Model::default()
+        };
         replica.apply_fence(Fence::Time(INITIAL_TIME_MS));
-        let (versioning, sent_commands, uploads) = (Versioning::Off, Vec::new(), Vec::new());
+        let versioning = Versioning::Off;
+        let sent_commands = Vec::new();
+        let uploads = Vec::new();
         Self {
             replica,
             model,
@@ -1021,7 +1023,8 @@ impl ModelHarness {
             },
             _ => defaults,
         };
-        let (versioning, nonce) = (self.versioning, 1 + command_id.sequence * 7919);
+        let versioning = self.versioning;
+        let nonce = 1 + command_id.sequence * 7919;
         NewVersion {
             versioning,
             nonce,
@@ -1081,7 +1084,8 @@ impl ModelHarness {
     }
 
     fn readable_bytes(&self, key_name: &str, version: &ModelVersion) -> Option<u64> {
-        let (version_id, range) = (version.attributes.id, (0, u64::MAX));
+        let version_id = version.attributes.id;
+        let range = (0, u64::MAX);
         let query = IndexQuery::VersionSegments {
             bucket: BUCKET,
             key: key(key_name),

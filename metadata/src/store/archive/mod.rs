@@ -82,7 +82,8 @@ struct OpenSegment {
 
 impl GroupArchive {
     pub(super) fn new(group_id: u16, segment_files: Arc<SegmentFiles>) -> Self {
-        let (contiguous_start_index, end_index) = (AtomicU64::new(u64::MAX), AtomicU64::new(0));
+        let contiguous_start_index = AtomicU64::new(u64::MAX);
+        let end_index = AtomicU64::new(0);
         Self(Arc::new(ArchiveState {
             group_id,
             segment_files,
@@ -99,7 +100,8 @@ impl GroupArchive {
     ///
     /// A write error is logged, and suspends archiving for `WRITE_ERROR_BACKOFF`.
     pub(crate) fn append(&self, entries: &[Entry]) {
-        let (state, mut writer) = (&*self.0, self.0.writer.lock());
+        let state = &*self.0;
+        let mut writer = self.0.writer.lock();
         let is_suspended = writer
             .suspended_until
             .is_some_and(|resume_time| Instant::now() < resume_time);
@@ -254,7 +256,8 @@ mod tests {
 
     /// Reads `start_index..end_index` in batches and returns the indexes found.
     fn read_indexes(archive: &GroupArchive, start_index: u64, end_index: u64) -> Vec<u64> {
-        let (mut reader, mut indexes) = (archive.reader(), Vec::new());
+        let mut reader = archive.reader();
+        let mut indexes = Vec::new();
         loop {
             let next_index = start_index + indexes.len() as u64;
             let entries = reader.read(next_index, end_index, 100_000);

@@ -47,7 +47,8 @@ impl ArchiveReader {
         end_index: u64,
         bytes_max: usize,
     ) -> Vec<Entry> {
-        let (mut entries, mut total_bytes) = (Vec::new(), 0);
+        let mut entries = Vec::new();
+        let mut total_bytes = 0;
         // Stop at the archive's end index, because a later record may be only partly written.
         for index in start_index..end_index.min(self.archive.end_index()) {
             if total_bytes >= bytes_max {
@@ -127,10 +128,8 @@ impl OpenSegment {
     fn read_header(
         &mut self,
     ) -> io::Result<(usize, [u8; RECORD_HEADER_BYTES - LENGTH_FIELD_BYTES])> {
-        let (mut length_bytes, mut crc) = (
-            [0; LENGTH_FIELD_BYTES],
-            [0; RECORD_HEADER_BYTES - LENGTH_FIELD_BYTES],
-        );
+        let mut length_bytes = [0; LENGTH_FIELD_BYTES];
+        let mut crc = [0; RECORD_HEADER_BYTES - LENGTH_FIELD_BYTES];
         self.file.read_exact(&mut length_bytes)?;
         self.file.read_exact(&mut crc)?;
         let encoded_len = u32::from_le_bytes(length_bytes) as usize;

@@ -49,7 +49,8 @@ impl SegmentFiles {
     /// Lists the existing segment files of the log store in `log_dir`. Archiving is disabled until
     /// [`SegmentFiles::set_limit`] is called.
     pub(crate) fn open(log_dir: &Path) -> Self {
-        let (dir, mut inventory) = (log_dir.join(ARCHIVE_DIR_NAME), SegmentInventory::default());
+        let dir = log_dir.join(ARCHIVE_DIR_NAME);
+        let mut inventory = SegmentInventory::default();
         for entry in fs::read_dir(&dir).into_iter().flatten().flatten() {
             let (Some(segment_id), Ok(metadata)) = (
                 parse_file_name(&entry.file_name().to_string_lossy()),

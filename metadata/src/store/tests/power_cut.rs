@@ -153,7 +153,8 @@ impl Drop for KillOnDrop {
 #[test]
 fn acknowledged_entries_survive_power_cut() {
     let dir = tempfile::tempdir().unwrap();
-    let (image_path, image_copy_path) = (dir.path().join("disk"), dir.path().join("copy"));
+    let image_path = dir.path().join("disk");
+    let image_copy_path = dir.path().join("copy");
     std::fs::File::create(&image_path)
         .unwrap()
         .set_len(IMAGE_BYTES)
@@ -185,7 +186,8 @@ fn acknowledged_entries_survive_power_cut() {
         .unwrap();
     let mut lines = BufReader::new(child.0.stdout.take().unwrap()).lines();
     let deadline = Instant::now() + Duration::from_millis(2500);
-    let (mut last_acked_indexes, mut acked_count) = ([None; GROUP_COUNT as usize], 0);
+    let mut last_acked_indexes = [None; GROUP_COUNT as usize];
+    let mut acked_count = 0;
     for line in lines.by_ref() {
         let line = line.unwrap();
         let mut words = line

@@ -232,11 +232,9 @@ mod tests {
 
     #[test]
     fn slot_is_deferred_only_while_progress_is_made() {
-        let (deferred_slots, started_at, half_timeout) = (
-            DeferredSlots::default(),
-            Instant::now(),
-            STUCK_TIMEOUT.scaled() / 2,
-        );
+        let deferred_slots = DeferredSlots::default();
+        let started_at = Instant::now();
+        let half_timeout = STUCK_TIMEOUT.scaled() / 2;
         let slot = (PlacementGroupId(1), ShardIndex::new(3).unwrap());
         let is_deferred = |stripe_count: usize, elapsed_half_timeouts: u32| {
             let weakened_stripe_counts = WeakenedStripeCounts::from([(slot, stripe_count)]);

@@ -85,7 +85,8 @@ impl DiskScrubber {
         counters: Arc<ScrubCounters>,
         operator_request_receiver: watch::Receiver<u64>,
     ) -> Self {
-        let (state, now) = (ScrubState::default(), Instant::now());
+        let state = ScrubState::default();
+        let now = Instant::now();
         Self {
             store,
             metadata,
@@ -208,7 +209,9 @@ impl DiskScrubber {
     }
 
     fn report_bad_shard(&self, key: &ShardKey, problem: ShardProblem) {
-        let (target_id, stripe, index) = (self.store.id(), key.stripe, key.index);
+        let target_id = self.store.id();
+        let stripe = key.stripe;
+        let index = key.index;
         tracing::warn!(
             %target_id,
             %stripe,
@@ -221,15 +224,13 @@ impl DiskScrubber {
 
     fn finish_cycle(&mut self) {
         self.state.finish_cycle();
-        let (
-            target_id,
-            ScrubState {
-                uptime_s,
-                cycle_start_s,
-                bytes_read: total_bytes_read,
-                ..
-            },
-        ) = (self.store.id(), self.state);
+        let target_id = self.store.id();
+        let ScrubState {
+            uptime_s,
+            cycle_start_s,
+            bytes_read: total_bytes_read,
+            ..
+        } = self.state;
         let elapsed_s = uptime_s - cycle_start_s;
         tracing::info!(%target_id, seconds = elapsed_s, bytes = total_bytes_read, "scrub finished");
         if self

@@ -59,7 +59,8 @@ impl DiskScrubber {
             let Some(page) = scan.row_scan.next_page().await? else {
                 return Ok(true);
             };
-            let (map, disk_id) = (self.metadata.map(), self.store.id());
+            let map = self.metadata.map();
+            let disk_id = self.store.id();
             let expected_keys = page
                 .iter()
                 .flat_map(|row| expected_shard_keys(&map, row, disk_id))

@@ -105,7 +105,8 @@ impl PeerSession {
             remaining_count: ranges.len(),
             pending_response: self.new_pending_response(),
         })));
-        let (mut fetches_by_disk, mut buffer_offset) = (BTreeMap::new(), 0);
+        let mut fetches_by_disk = BTreeMap::new();
+        let mut buffer_offset = 0;
         for (range_index, range) in ranges.iter().enumerate() {
             let index_and_offset = (range_index, buffer_offset);
             buffer_offset += range.bytes as usize;

@@ -136,7 +136,9 @@ mod tests {
     fn no_checkpoint_is_taken_after_failed_write() {
         let dir = tempfile::tempdir().unwrap();
         let disk = FaultyDisk::new(&dir.path().join("index"));
-        let (cluster_id, disk_id, node_id) = (ClusterId([9; 16]), DiskId(7), NodeId(3));
+        let cluster_id = ClusterId([9; 16]);
+        let disk_id = DiskId(7);
+        let node_id = NodeId(3);
         let superblock = Superblock {
             cluster_id,
             disk_id,

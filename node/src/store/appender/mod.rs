@@ -101,8 +101,8 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         job_queue: Arc<JobQueue<AppendJob<M>>>,
         torn_record_offsets: Vec<u32>,
     ) -> std::io::Result<Self> {
-        let (engine, next_sequence) =
-            (shared.disk.new_engine()?, shared.space.lock().next_sequence);
+        let engine = shared.disk.new_engine()?;
+        let next_sequence = shared.space.lock().next_sequence;
         Ok(Self {
             shared,
             engine,
@@ -282,7 +282,8 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
                     if batch.position.is_none() {
                         batch.position = Some(BatchPosition { file, offset });
                     }
-                    let (sequence_number, record_bytes) = (self.next_sequence, requested_bytes);
+                    let sequence_number = self.next_sequence;
+                    let record_bytes = requested_bytes;
                     let stamp = RecordStamp {
                         segment_generation: generation_id,
                         sequence_number,

@@ -88,10 +88,8 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         for (sequence_number, record_to_move) in
             (first_stamp.sequence_number..).zip(&mut records_to_move)
         {
-            let (key, record_bytes) = (
-                record_to_move.record.key(),
-                record_to_move.record.bytes().len() as u32,
-            );
+            let key = record_to_move.record.key();
+            let record_bytes = record_to_move.record.bytes().len() as u32;
             if !record_to_move.record.write_stamp(RecordStamp {
                 sequence_number,
                 record_bytes,

@@ -74,7 +74,8 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             segments = segment_headers.len(),
             "rebuilding the disk's shard index from its segments"
         );
-        let (mut remaining_gap, mut unreadable_segment_count) = (Some(gap), 0);
+        let mut remaining_gap = Some(gap);
+        let mut unreadable_segment_count = 0;
         for header in &segment_headers {
             let Some(gap) = remaining_gap else { break };
             let mut outcome = SegmentScanOutcome {
@@ -155,7 +156,9 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             let is_in_gap = |record: &ScannedRecord| {
                 header.order < gap.last_order || record.offset < gap.end_offset
             };
-            let (mut records, mut shard_count, mut is_at_end) = (Vec::new(), 0, false);
+            let mut records = Vec::new();
+            let mut shard_count = 0;
+            let mut is_at_end = false;
             while shard_count < SHARDS_PER_BATCH {
                 shared
                     .rebuild_progress

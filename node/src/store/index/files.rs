@@ -91,10 +91,8 @@ impl IndexFiles {
                 .open()?;
             let keyspace_options =
                 || KeyspaceCreateOptions::default().max_memtable_size(MEMTABLE_BYTES_MAX);
-            let (rows_keyspace, meta_keyspace) = (
-                database.keyspace("rows", keyspace_options)?,
-                database.keyspace("meta", keyspace_options)?,
-            );
+            let rows_keyspace = database.keyspace("rows", keyspace_options)?;
+            let meta_keyspace = database.keyspace("meta", keyspace_options)?;
             sync_keyspaces(dir)?;
             Ok(Self(Some(OpenDatabase {
                 database,
@@ -202,11 +200,9 @@ impl IndexFiles {
                     summary.to_bytes(),
                 );
             }
-            let (position, checkpointed_generation_limit, gap) = (
-                frozen_rows.position,
-                frozen_rows.meta.checkpointed_generation_limit,
-                frozen_rows.meta.gap,
-            );
+            let position = frozen_rows.position;
+            let checkpointed_generation_limit = frozen_rows.meta.checkpointed_generation_limit;
+            let gap = frozen_rows.meta.gap;
             let checkpoint_marker = CheckpointMarker {
                 disk_generation,
                 position,

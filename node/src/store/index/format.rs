@@ -214,10 +214,8 @@ impl CheckpointMarker {
                 reader.read_array::<1>()?;
                 let checkpointed_generation_limit =
                     Some(u64::from_le_bytes(reader.read_array()?)).filter(|order| *order > 0);
-                let (first_order, last_order) = (
-                    u64::from_le_bytes(reader.read_array()?),
-                    u64::from_le_bytes(reader.read_array()?),
-                );
+                let first_order = u64::from_le_bytes(reader.read_array()?);
+                let last_order = u64::from_le_bytes(reader.read_array()?);
                 (
                     checkpointed_generation_limit,
                     Some(UnindexedRange {

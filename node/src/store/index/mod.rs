@@ -155,11 +155,9 @@ impl Index {
             checkpointed_position,
             ..InMemoryState::default()
         });
-        let (files, is_broken, damaged_shards) = (
-            RwLock::new(Some(files)),
-            AtomicBool::new(false),
-            Mutex::default(),
-        );
+        let files = RwLock::new(Some(files));
+        let is_broken = AtomicBool::new(false);
+        let damaged_shards = Mutex::default();
         let rebuild_generation = AtomicU64::new(u64::from(is_incomplete));
         Ok(Self {
             dir: dir.to_owned(),

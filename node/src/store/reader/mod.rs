@@ -141,7 +141,8 @@ struct PendingFetch<F, M> {
 
 impl<D: Disk, M: RecordMemory> Reader<D, M> {
     pub(super) fn run(mut self) {
-        let (mut jobs, mut pending_verifications) = (Vec::new(), VecDeque::new());
+        let mut jobs = Vec::new();
+        let mut pending_verifications = VecDeque::new();
         let mut verify_buffer = None;
         loop {
             let batch_limit = self.batch_limit();
@@ -418,7 +419,8 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
         let record_buffer = verify_buffer
             .get_mut(..plan.first_read_bytes)
             .ok_or(ShardError::Damaged)?;
-        let (io_timers, engine) = (&self.shared.health.timers, &mut self.engine);
+        let io_timers = &self.shared.health.timers;
+        let engine = &mut self.engine;
         let result = io_timers.reads.measure(|| {
             crate::disk::read_one_range(
                 engine,
@@ -460,11 +462,9 @@ impl<F> ReadPlan<F> {
         file: Arc<F>,
         segment_generation_id: u64,
     ) -> Option<Self> {
-        let (offset_in_payload, fetch_bytes, payload_bytes) = (
-            request.offset as usize,
-            request.bytes as usize,
-            index_row.payload_bytes as usize,
-        );
+        let offset_in_payload = request.offset as usize;
+        let fetch_bytes = request.bytes as usize;
+        let payload_bytes = index_row.payload_bytes as usize;
         let range_end = offset_in_payload.checked_add(fetch_bytes)?;
         let is_crc_block_aligned = offset_in_payload.is_multiple_of(CRC_BLOCK_BYTES)
             && (range_end.is_multiple_of(CRC_BLOCK_BYTES) || range_end == payload_bytes);
@@ -477,11 +477,9 @@ impl<F> ReadPlan<F> {
             .min(record_bytes(payload_bytes));
         let aligned_start = offset_in_record / BLOCK_BYTES * BLOCK_BYTES;
         if aligned_start <= BLOCK_BYTES {
-            let (buffer_range, second_read, first_read_bytes) = (
-                offset_in_record..offset_in_record + fetch_bytes,
-                None,
-                aligned_end,
-            );
+            let buffer_range = offset_in_record..offset_in_record + fetch_bytes;
+            let second_read = None;
+            let first_read_bytes = aligned_end;
             return Some(Self {
                 request,
                 index_row,

@@ -40,7 +40,8 @@ mod tests {
 
     #[test]
     fn only_distinct_failures_within_a_day_fail_the_disk() {
-        let (started_at, hour) = (Instant::now(), Duration::from_secs(3600));
+        let started_at = Instant::now();
+        let hour = Duration::from_secs(3600);
         let row_at = |offset| IndexRow {
             segment_number: 1,
             offset,

@@ -98,7 +98,9 @@ mod tests {
         let mut state = SpaceState::<()>::new(BTreeMap::new(), 0);
         for segment_number in 0..6 {
             let order = u64::from(segment_number) + 1;
-            let (min_sequence, disk_generation, segment_bytes) = (0, 0, 8 << 20);
+            let min_sequence = 0;
+            let disk_generation = 0;
+            let segment_bytes = 8 << 20;
             state.start_generation(SegmentHeader {
                 generation_id: order,
                 order,
@@ -108,7 +110,8 @@ mod tests {
                 number: segment_number,
             });
         }
-        let (end_offset, limit_offset) = (FIRST_RECORD_OFFSET + 4096, 8 << 20);
+        let end_offset = FIRST_RECORD_OFFSET + 4096;
+        let limit_offset = 8 << 20;
         // Segment 4 is active. Segment 5 is preallocated and unused.
         state.active_head = Some(WriteHead {
             segment_number: 4,

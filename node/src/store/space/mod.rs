@@ -130,8 +130,9 @@ impl<F> SpaceAccounting<F> {
         let Some(head) = active_head else {
             return AllocationOutcome::Pending;
         };
-        let (segment_number, offset, file) =
-            (head.segment_number, head.end_offset, Arc::clone(&head.file));
+        let segment_number = head.segment_number;
+        let offset = head.end_offset;
+        let file = Arc::clone(&head.file);
         head.end_offset += record_bytes;
         if needs_maintenance {
             self.maintenance_wakeup.notify_one();

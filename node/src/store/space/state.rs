@@ -326,8 +326,8 @@ impl<F> SpaceState<F> {
         if self.has_unzeroed_space && !self.has_large_records {
             return true;
         }
-        let (lacks_next_segment, is_full_for_shards) =
-            (self.next_head.is_none(), self.is_full_for_shards);
+        let lacks_next_segment = self.next_head.is_none();
+        let is_full_for_shards = self.is_full_for_shards;
         self.active_head.as_ref().is_none_or(|head| {
             let end_offset = head.end_offset.saturating_add(appended_bytes);
             let needs_zeroing = head.ready_end_offset.saturating_sub(end_offset)
@@ -446,10 +446,8 @@ impl<F> SpaceState<F> {
                 );
                 self.dead_segments.remove(&row.segment_number);
             } else {
-                let (removed_records, removed_bytes) = (
-                    live_stats.record_count.min(1),
-                    live_stats.bytes.min(record_bytes),
-                );
+                let removed_records = live_stats.record_count.min(1);
+                let removed_bytes = live_stats.bytes.min(record_bytes);
                 live_stats.record_count -= removed_records;
                 live_stats.bytes -= removed_bytes;
                 self.live_records_and_bytes = (

@@ -74,8 +74,9 @@ impl<F> SpaceState<F> {
         };
         let mut candidates: Vec<&Segment> = self.sealed_segments().filter(is_candidate).collect();
         candidates.sort_unstable_by_key(|segment| segment.live_stats.bytes);
-        let (mut live_bytes, mut max_record_bytes, mut victim_count) =
-            (0, u64::from(space.move_batch_bytes()), 0);
+        let mut live_bytes = 0;
+        let mut max_record_bytes = u64::from(space.move_batch_bytes());
+        let mut victim_count = 0;
         for (output_segment_count, segment) in (0..).zip(candidates.iter().take(VICTIMS_MAX)) {
             live_bytes += segment.live_stats.bytes;
             max_record_bytes = max_record_bytes.max(longest_record_upper_bound(segment.live_stats));
@@ -103,8 +104,8 @@ impl<F> SpaceState<F> {
 
     /// Returns the segments that are no longer written to and cannot be recycled yet.
     fn sealed_segments(&self) -> impl Iterator<Item = &Segment> {
-        let (active_segment_order, recyclable_segments) =
-            (self.log_end_position().order, self.recyclable_segments());
+        let active_segment_order = self.log_end_position().order;
+        let recyclable_segments = self.recyclable_segments();
         self.segments
             .values()
             .filter(move |Segment { header, .. }| {
@@ -141,8 +142,10 @@ mod tests {
     #[test]
     fn dead_bytes_does_not_take_the_lock() {
         let dir = tempfile::tempdir().unwrap();
-        let (disk, disk_id) = (FaultyDisk::new(dir.path()), DiskId(1));
-        let (cluster_id, node_id) = (ClusterId([1; 16]), NodeId(1));
+        let disk = FaultyDisk::new(dir.path());
+        let disk_id = DiskId(1);
+        let cluster_id = ClusterId([1; 16]);
+        let node_id = NodeId(1);
         let superblock = Superblock {
             cluster_id,
             disk_id,

@@ -78,8 +78,8 @@ impl TestCluster {
         let started_at = Instant::now();
         loop {
             let initial_map = self.metadata.refresh_map().await.unwrap();
-            let (stored_copies, referenced_copies) =
-                (self.stored_copies(), self.referenced_copies().await);
+            let stored_copies = self.stored_copies();
+            let referenced_copies = self.referenced_copies().await;
             if stored_copies == referenced_copies {
                 return;
             }
@@ -133,9 +133,11 @@ impl TestCluster {
     /// Stores a shard copy that no stripe row references.
     async fn store_orphan(&mut self, stripe_id: StripeId, disk_id: u32) {
         let payload = test_payload(9, SHARD_BYTES_MIN);
-        let (block_crcs, shard_index) = (block_sums(&payload), ShardIndex::new(3).unwrap());
+        let block_crcs = block_sums(&payload);
+        let shard_index = ShardIndex::new(3).unwrap();
         let digest = shard_digest(stripe_id, shard_index, payload.len() as u32, &block_crcs);
-        let (payload_bytes, epoch) = (payload.len() as u32, self.metadata.map().epoch);
+        let payload_bytes = payload.len() as u32;
+        let epoch = self.metadata.map().epoch;
         let header = ShardHeader {
             stripe: stripe_id,
             index: shard_index,
@@ -361,7 +363,8 @@ fn node_with_used_disks_rejects_reinitialised_metadata() {
         drop(collectors);
         // Keep the same metadata client throughout, as a running node does. It still caches the old
         // cluster map after the metadata service is replaced by an empty one.
-        let (node, metadata) = (&cluster.nodes[&5].node, &cluster.metadata);
+        let node = &cluster.nodes[&5].node;
+        let metadata = &cluster.metadata;
         let find_unknown_disk =
             async || node.find_disk_unknown_to_metadata(metadata).await.unwrap();
         assert_eq!(find_unknown_disk().await, None);

@@ -84,10 +84,8 @@ fn hung_disk_does_not_block_repair_of_other_disks() {
             flush_delay: Duration::from_secs(100),
             ..Faults::default()
         });
-        let (map, shard_index) = (
-            cluster.metadata.refresh_map().await.unwrap(),
-            ShardIndex::new(0).unwrap(),
-        );
+        let map = cluster.metadata.refresh_map().await.unwrap();
+        let shard_index = ShardIndex::new(0).unwrap();
         let slot_moves = [0, 1].map(PlacementGroupId).into_iter().zip(disk_ids).map(
             |(placement_group, destination_disk)| {
                 let source_disk = map
@@ -165,19 +163,13 @@ fn hung_disk_does_not_block_gc_of_other_disks() {
         ))
         .unwrap();
         for (disk_id, disk) in &disks {
-            let (payload, shard_index) = (
-                test_payload(9, SHARD_BYTES_MIN),
-                ShardIndex::new(3).unwrap(),
-            );
-            let (block_crcs, payload_bytes, payload_offset) = (
-                block_sums(&payload),
-                payload.len() as u32,
-                payload_offset_bytes(payload.len()),
-            );
-            let (epoch, digest) = (
-                metadata.map().epoch,
-                shard_digest(stripe_id, shard_index, payload_bytes, &block_crcs),
-            );
+            let payload = test_payload(9, SHARD_BYTES_MIN);
+            let shard_index = ShardIndex::new(3).unwrap();
+            let block_crcs = block_sums(&payload);
+            let payload_bytes = payload.len() as u32;
+            let payload_offset = payload_offset_bytes(payload.len());
+            let epoch = metadata.map().epoch;
+            let digest = shard_digest(stripe_id, shard_index, payload_bytes, &block_crcs);
             let header = ShardHeader {
                 stripe: stripe_id,
                 index: shard_index,

@@ -110,10 +110,8 @@ fn unrepairable_stripe_backs_off_without_blocking_others() {
         for object_number in 0..2 {
             cluster.put_object(object_number, 4032).await;
         }
-        let (map, rows) = (
-            cluster.metadata.refresh_map().await.unwrap(),
-            cluster.stripe_rows().await,
-        );
+        let map = cluster.metadata.refresh_map().await.unwrap();
+        let rows = cluster.stripe_rows().await;
         let delete_shard = async |row: &StripeRow, shard_index: ShardIndex| {
             let home_disk = map.home_disk_of(row, shard_index).unwrap();
             let disk_store = cluster.nodes[&map.node_of(home_disk).unwrap().0]
@@ -138,8 +136,8 @@ fn unrepairable_stripe_backs_off_without_blocking_others() {
         let repair_task = node.start_repair(cluster.metadata.clone());
         // Each repair attempt reads all surviving shards, so `bytes_read` shows how many attempts
         // have been made.
-        let (bytes_per_attempt, mut attempt_times) =
-            ((DATA_SHARDS - 1) * rows[0].shard_bytes(), Vec::new());
+        let bytes_per_attempt = (DATA_SHARDS - 1) * rows[0].shard_bytes();
+        let mut attempt_times = Vec::new();
         for attempt in 1..=3 {
             while repair_task.progress().bytes_read < (attempt * bytes_per_attempt) as u64 {
                 tokio::time::sleep(Duration::from_millis(10)).await;
@@ -525,7 +523,8 @@ fn shard_is_rebuilt_despite_undetected_corruption_in_a_source() {
         }
         let map = cluster.metadata.refresh_map().await.unwrap();
         let [missing_index, corrupt_index] = [0, 4].map(|index| ShardIndex::new(index).unwrap());
-        let (mut lost_shards, mut corrupted_count) = (Vec::new(), 0);
+        let mut lost_shards = Vec::new();
+        let mut corrupted_count = 0;
         for row in cluster.stripe_rows().await {
             let [missing_shard_disk, corrupt_shard_disk] =
                 [missing_index, corrupt_index].map(|index| map.home_disk_of(&row, index).unwrap());

@@ -154,7 +154,8 @@ impl TestCluster {
             64 << 20,
         ))
         .unwrap();
-        let (nodes, live_nodes) = (BTreeMap::new(), Arc::<Mutex<BTreeSet<u32>>>::default());
+        let nodes = BTreeMap::new();
+        let live_nodes = Arc::<Mutex<BTreeSet<u32>>>::default();
         let full_nodes = Arc::<Mutex<BTreeSet<u32>>>::default();
         let heartbeat_task = tokio::spawn(send_heartbeats(
             metadata.clone(),
@@ -205,10 +206,8 @@ impl TestCluster {
         config.fabric = vec![endpoint.into()];
         let dir = self.disk_dir(node_number);
         std::fs::create_dir_all(&dir).unwrap();
-        let (id, may_create) = (
-            DiskId(disk_number),
-            !map.disks.contains_key(&DiskId(disk_number)),
-        );
+        let id = DiskId(disk_number);
+        let may_create = !map.disks.contains_key(&DiskId(disk_number));
         config.disks = vec![DiskConfig {
             id,
             dir,
@@ -335,10 +334,8 @@ impl TestCluster {
         let mut parity_slices: Vec<&mut [u8]> =
             parity_shards.iter_mut().map(Vec::as_mut_slice).collect();
         let codec = tenfour_erasure::best_codec();
-        let (data_inputs, parity_outputs) = (
-            data_slices.as_slice().try_into().unwrap(),
-            parity_slices.as_mut_slice(),
-        );
+        let data_inputs = data_slices.as_slice().try_into().unwrap();
+        let parity_outputs = parity_slices.as_mut_slice();
         codec
             .encode(data_inputs, parity_outputs.try_into().unwrap(), None)
             .unwrap();
@@ -591,7 +588,8 @@ async fn send_heartbeats(
                 capacity_bytes: CAPACITY_BYTES,
                 flushes: 0,
             };
-            let (epoch, disk_statuses) = (metadata.map().epoch, vec![disk_status]);
+            let epoch = metadata.map().epoch;
+            let disk_statuses = vec![disk_status];
             let heartbeat = Heartbeat {
                 node: NodeId(node_number),
                 epoch,

@@ -48,11 +48,9 @@ fn read_records(dir: &Path) -> Vec<RecordOnDisk> {
                 RecordStamp::read(block, crc64),
                 ShardHeader::read(block, crc64),
             ) {
-                let (record_segment_path, file_offset, record_bytes) = (
-                    segment_path.clone(),
-                    block_number as u64 * 4096,
-                    header.record_bytes(),
-                );
+                let record_segment_path = segment_path.clone();
+                let file_offset = block_number as u64 * 4096;
+                let record_bytes = header.record_bytes();
                 shard_records.push(RecordOnDisk {
                     segment_path: record_segment_path,
                     file_offset,
@@ -171,8 +169,8 @@ fn one_cycle_finds_all_damage_and_rewrites_no_intact_shard() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         for (node_number, (repair, scrub)) in &tasks {
-            let (scrub_progress, expected_count) =
-                (scrub.progress(), expected_rebuild_count(node_number));
+            let scrub_progress = scrub.progress();
+            let expected_count = expected_rebuild_count(node_number);
             assert_eq!(
                 scrub_progress.damaged_shards + scrub_progress.missing_shards,
                 expected_count,
@@ -250,7 +248,8 @@ fn shard_index_rebuild_does_not_trigger_repair_or_garbage_collection() {
                 .for_each(|offset| flip_bytes(&path, offset));
         }
         let start_tasks = |running_node: &RunningNode| {
-            let (node, metadata) = (&running_node.node, &cluster.metadata);
+            let node = &running_node.node;
+            let metadata = &cluster.metadata;
             (
                 node.start_repair(metadata.clone()),
                 node.start_scrub(metadata),

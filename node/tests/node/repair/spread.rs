@@ -91,10 +91,8 @@ fn shards_spread_to_unused_nodes_when_their_assigned_disks_are_full() {
         });
         let started_at = Instant::now();
         let rows = loop {
-            let (map, rows) = (
-                cluster.metadata.refresh_map().await.unwrap(),
-                cluster.stripe_rows().await,
-            );
+            let map = cluster.metadata.refresh_map().await.unwrap();
+            let rows = cluster.stripe_rows().await;
             if node_tolerances(&map, &rows) == BTreeSet::from([Some(4)]) {
                 break rows;
             }
@@ -139,10 +137,8 @@ fn slot_move_completes_only_after_misplaced_shards_leave_the_new_node() {
         cluster.set_heartbeats([3, 3], false).await;
         cluster.put_object(0, 4032).await;
         cluster.set_heartbeats([3, 3], true).await;
-        let (row, map) = (
-            cluster.stripe_rows().await.remove(0),
-            cluster.metadata.refresh_map().await.unwrap(),
-        );
+        let row = cluster.stripe_rows().await.remove(0);
+        let map = cluster.metadata.refresh_map().await.unwrap();
         let shard_override = row.overrides[0];
         let excluded_disks = [
             Some(shard_override.disk),
@@ -169,8 +165,8 @@ fn slot_move_completes_only_after_misplaced_shards_leave_the_new_node() {
             .unwrap()
             .unwrap();
 
-        let (destination_node_number, started_at) =
-            (map.node_of(shard_override.disk).unwrap().0, Instant::now());
+        let destination_node_number = map.node_of(shard_override.disk).unwrap().0;
+        let started_at = Instant::now();
         let destination_repair_task = cluster.nodes[&destination_node_number]
             .node
             .start_repair(cluster.metadata.clone());

@@ -27,13 +27,11 @@ async fn store_stripe(
     let mut parity_buffer = vec![0; shard_bytes * PARITY_SHARDS];
     let data_shards: Vec<&[u8]> = stripe_data.chunks(shard_bytes).collect();
     let mut parity_shards: Vec<&mut [u8]> = parity_buffer.chunks_mut(shard_bytes).collect();
-    let (data_shards, parity_shards) = (
-        data_shards.as_slice().try_into().unwrap(),
-        parity_shards
-            .as_mut_slice()
-            .try_into()
-            .expect("expected four parity shards"),
-    );
+    let data_shards = data_shards.as_slice().try_into().unwrap();
+    let parity_shards = parity_shards
+        .as_mut_slice()
+        .try_into()
+        .expect("expected four parity shards");
     tenfour_erasure::best_codec()
         .encode(data_shards, parity_shards, None)
         .unwrap();
@@ -46,7 +44,8 @@ async fn store_stripe(
         .filter(|(index, _)| shape.stores_shard(*index))
         .skip(lost_shard_count)
     {
-        let (block_crcs, payload_bytes) = (block_sums(payload), shard_bytes as u32);
+        let block_crcs = block_sums(payload);
+        let payload_bytes = shard_bytes as u32;
         let digest = shard_digest(stripe_id, shard_index, payload_bytes, &block_crcs);
         let header = ShardHeader {
             stripe: stripe_id,
@@ -135,7 +134,8 @@ fn backups_only_node_serves_restore_and_rejects_gateways() {
                 ),
                 (1, 1, "unreachable")
             );
-            let (recovery_disks, catalogue) = (Arc::new(recovery_disks), catalogue.clone());
+            let recovery_disks = Arc::new(recovery_disks);
+            let catalogue = catalogue.clone();
             let read_task = tokio::task::spawn_blocking(move || {
                 let backups = recovery_disks.list_backups();
                 assert_eq!((backups.len(), backups[0].number), (1, 7));
@@ -210,7 +210,8 @@ fn backup_in_8_plus_4_stripes_survives_four_lost_shards_but_not_five() {
             .await
             .unwrap();
         let read_task = tokio::task::spawn_blocking(move || {
-            let (recovery_disks, mut restored_bytes) = (Arc::new(recovery_disks), Vec::new());
+            let recovery_disks = Arc::new(recovery_disks);
+            let mut restored_bytes = Vec::new();
             let backups = recovery_disks.list_backups();
             assert!(matches!(
                 backups[0].backup,

@@ -399,14 +399,12 @@ fn slow_opening_disk_does_not_block_others() {
             }
             RealDisk::open(&disk_config.dir)
         }));
-        let (hello, started_at) = (
-            Hello {
-                cluster: CLUSTER,
-                node: NODE,
-                will_store: true,
-            },
-            Instant::now(),
-        );
+        let hello = Hello {
+            cluster: CLUSTER,
+            node: NODE,
+            will_store: true,
+        };
+        let started_at = Instant::now();
         let mut client = loop {
             match TestClient::connect_to(&endpoint, Provider::Shm, &hello).await {
                 Ok(client) => break client,

@@ -291,7 +291,9 @@ impl TestClient {
             .connection
             .grant_write(buffer, 0..shard_bytes, GRANT_TTL)
             .unwrap();
-        let (epoch, bytes, destination) = (Epoch(epoch), shard_bytes as u32, grant.remote());
+        let epoch = Epoch(epoch);
+        let bytes = shard_bytes as u32;
+        let destination = grant.remote();
         self.send_message(&ToNode::FetchAtEpoch {
             epoch,
             request_id,
@@ -320,7 +322,9 @@ impl TestClient {
             .connection
             .grant_write(buffer, 0..shard_bytes, GRANT_TTL)
             .unwrap();
-        let (epoch, bytes, destination) = (self.map_epoch, shard_bytes as u32, grant.remote());
+        let epoch = self.map_epoch;
+        let bytes = shard_bytes as u32;
+        let destination = grant.remote();
         self.send_message(&ToNode::FetchUnverified {
             epoch,
             request_id,

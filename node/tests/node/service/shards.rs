@@ -303,7 +303,8 @@ fn invalid_request_returns_error_and_staging_slot_stays_usable() {
             })
         );
         // Repair is not running on this node, so the node rejects requests to reconstruct a shard.
-        let (stripe_row, shard_index) = (Box::new(lost_stripe_row()), ShardIndex::new(2).unwrap());
+        let stripe_row = Box::new(lost_stripe_row());
+        let shard_index = ShardIndex::new(2).unwrap();
         let buffer = client.rdma_domain.pool().lease(4096).await.unwrap();
         let grant = client
             .connection
@@ -355,7 +356,8 @@ fn invalid_request_returns_error_and_staging_slot_stays_usable() {
 #[test]
 fn unverified_fetch_skips_payload_check_until_shard_is_marked_damaged() {
     run_over_each_provider(async |provider| {
-        let (shard_bytes, fixture) = (40_000, NodeFixture::start(provider).await);
+        let shard_bytes = 40_000;
+        let fixture = NodeFixture::start(provider).await;
         let disk_store = fixture.node().disk(DISK_ID).unwrap();
         let mut client = fixture.connect_client(provider).await;
         for shard_number in [1, 2] {
@@ -378,10 +380,8 @@ fn unverified_fetch_skips_payload_check_until_shard_is_marked_damaged() {
             .open(segment_path)
             .unwrap();
         let flip_bit = |offset_from_first_record: usize| {
-            let (mut byte, file_offset) = (
-                [0],
-                u64::from(FIRST_RECORD_OFFSET) + offset_from_first_record as u64,
-            );
+            let mut byte = [0];
+            let file_offset = u64::from(FIRST_RECORD_OFFSET) + offset_from_first_record as u64;
             segment_file.read_exact_at(&mut byte, file_offset).unwrap();
             segment_file
                 .write_all_at(&[byte[0] ^ 8], file_offset)
@@ -397,7 +397,8 @@ fn unverified_fetch_skips_payload_check_until_shard_is_marked_damaged() {
                 && checksums.block_sums == expected_payload_and_checksums.1
         );
         assert_eq!(disk_store.damaged_keys(), []);
-        let (request_id, shards) = (client.next_request_id(), vec![shard_ref(1, shard_bytes)]);
+        let request_id = client.next_request_id();
+        let shards = vec![shard_ref(1, shard_bytes)];
         client
             .send_message(&ToNode::Verify { request_id, shards })
             .await;

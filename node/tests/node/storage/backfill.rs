@@ -93,7 +93,8 @@ fn assert_shards_after_rebuild(
 
 #[test]
 fn disk_accepts_writes_and_never_reports_not_found_during_index_rebuild() {
-    let (mut fixture, disk_settings) = (DiskFixture::new(), test_disk_settings(SEGMENT_BYTES, 100));
+    let mut fixture = DiskFixture::new();
+    let disk_settings = test_disk_settings(SEGMENT_BYTES, 100);
     let disk_store = create_disk_store(fixture.disk.clone(), disk_settings).unwrap();
     store_shards(&disk_store, 0..1000);
     assert_eq!(delete_shards(&disk_store, (0..1000).step_by(3)), Ok(()));
@@ -181,8 +182,8 @@ fn wait_for_scanned_segments(disk_store: &TestStore, min_scanned_count: u64) -> 
 #[test]
 fn index_rebuild_resumes_after_restart() {
     for feature_level in [Level(2), Level::NEWEST] {
-        let (mut fixture, disk_settings) =
-            (DiskFixture::new(), test_disk_settings(SEGMENT_BYTES, 100));
+        let mut fixture = DiskFixture::new();
+        let disk_settings = test_disk_settings(SEGMENT_BYTES, 100);
         let disk_store = create_disk_store(fixture.disk.clone(), disk_settings).unwrap();
         store_shards(&disk_store, 0..1500);
         assert_eq!(delete_shards(&disk_store, (0..1500).step_by(3)), Ok(()));
@@ -226,7 +227,8 @@ fn index_rebuild_resumes_after_restart() {
 
 #[test]
 fn opening_without_backfill_finishes_interrupted_rebuild() {
-    let (mut fixture, disk_settings) = (DiskFixture::new(), test_disk_settings(SEGMENT_BYTES, 100));
+    let mut fixture = DiskFixture::new();
+    let disk_settings = test_disk_settings(SEGMENT_BYTES, 100);
     let disk_store = create_disk_store(fixture.disk.clone(), disk_settings).unwrap();
     store_shards(&disk_store, 0..1000);
     assert_eq!(delete_shards(&disk_store, 0..300), Ok(()));
@@ -245,8 +247,8 @@ fn opening_without_backfill_finishes_interrupted_rebuild() {
 
 #[test]
 fn unindexed_segment_is_not_reused() {
-    let (mut fixture, disk_settings): (_, DiskSettings) =
-        (DiskFixture::new(), test_disk_settings(SEGMENT_BYTES, 12));
+    let mut fixture = DiskFixture::new();
+    let disk_settings: DiskSettings = test_disk_settings(SEGMENT_BYTES, 12);
     let disk_store = create_disk_store(fixture.disk.clone(), disk_settings).unwrap();
     store_shards(&disk_store, 0..400);
     drop(disk_store);
@@ -285,9 +287,10 @@ fn unindexed_segment_is_not_reused() {
 fn space_is_reserved_for_rebuilding_a_lost_index() {
     // Until the index is rebuilt, the disk store reserves space for it. It reserves 1/64 of the
     // total size of the unindexed segments.
-    let (segment_bytes, spare_segment_count) = (64 << 10, 3);
-    let (mut fixture, disk_settings) =
-        (DiskFixture::new(), test_disk_settings(segment_bytes, 1000));
+    let segment_bytes = 64 << 10;
+    let spare_segment_count = 3;
+    let mut fixture = DiskFixture::new();
+    let disk_settings = test_disk_settings(segment_bytes, 1000);
     let disk_store = create_disk_store(fixture.disk.clone(), disk_settings).unwrap();
     store_shards(&disk_store, 0..2800);
     drop(disk_store);
@@ -322,7 +325,8 @@ fn space_is_reserved_for_rebuilding_a_lost_index() {
 
 #[test]
 fn shard_stored_again_during_rebuild_is_deduplicated() {
-    let (mut fixture, disk_settings) = (DiskFixture::new(), test_disk_settings(SEGMENT_BYTES, 40));
+    let mut fixture = DiskFixture::new();
+    let disk_settings = test_disk_settings(SEGMENT_BYTES, 40);
     let disk_store = create_disk_store(fixture.disk.clone(), disk_settings).unwrap();
     store_shards(&disk_store, 0..300);
     drop(disk_store);

@@ -82,7 +82,8 @@ fn flipped_bit_damages_only_its_record() {
 
 #[test]
 fn record_erased_as_torn_is_reported_to_repair() {
-    let (mut fixture, shard_bytes) = (DiskFixture::new(), 40_000 / 64 * 64);
+    let mut fixture = DiskFixture::new();
+    let shard_bytes = 40_000 / 64 * 64;
     let disk_store =
         create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
     (0..3)
@@ -104,7 +105,8 @@ fn record_erased_as_torn_is_reported_to_repair() {
 
 #[test]
 fn torn_record_never_replaces_earlier_intact_record() {
-    let (mut fixture, shard_bytes) = (DiskFixture::new(), 40_000 / 64 * 64);
+    let mut fixture = DiskFixture::new();
+    let shard_bytes = 40_000 / 64 * 64;
     let disk_store =
         create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 8)).unwrap();
     assert_eq!(store(&disk_store, 1, shard_bytes), Ok(()));
@@ -239,10 +241,8 @@ fn lost_and_misdirected_writes_are_detected() {
         Err(ShardError::Damaged)
     );
     // Simulate a misdirected write: an intact record ends up in the wrong place.
-    let (first_record_offset, record_len) = (
-        FIRST_RECORD_OFFSET as usize,
-        record_bytes(SMALL_SHARD_BYTES),
-    );
+    let first_record_offset = FIRST_RECORD_OFFSET as usize;
+    let record_len = record_bytes(SMALL_SHARD_BYTES);
     fixture
         .disk
         .corrupt_file(&segment_file_name(0), |contents| {
@@ -267,14 +267,10 @@ fn misdirected_block_damages_only_the_record_it_hit() {
     drop(disk_store);
     // Copy the ninth record's header over the third record's. The copied header has a higher
     // sequence number than the records that follow it.
-    let (first_record_offset, record_len) = (
-        FIRST_RECORD_OFFSET as usize,
-        record_bytes(SMALL_SHARD_BYTES),
-    );
-    let (source_offset, destination_offset) = (
-        first_record_offset + 8 * record_len,
-        first_record_offset + 2 * record_len,
-    );
+    let first_record_offset = FIRST_RECORD_OFFSET as usize;
+    let record_len = record_bytes(SMALL_SHARD_BYTES);
+    let source_offset = first_record_offset + 8 * record_len;
+    let destination_offset = first_record_offset + 2 * record_len;
     fixture
         .disk
         .corrupt_file(&segment_file_name(0), |contents| {
@@ -357,7 +353,8 @@ fn damaged_segment_header_affects_no_other_segment() {
 
 #[test]
 fn losing_active_segment_keeps_other_segments_across_reopens() {
-    let (mut fixture, disk_settings) = (DiskFixture::new(), test_disk_settings(SEGMENT_BYTES, 8));
+    let mut fixture = DiskFixture::new();
+    let disk_settings = test_disk_settings(SEGMENT_BYTES, 8);
     let disk_store = create_disk_store(fixture.disk.clone(), disk_settings).unwrap();
     let records_per_segment =
         u64::from(SEGMENT_BYTES - FIRST_RECORD_OFFSET) / record_bytes(SMALL_SHARD_BYTES) as u64;
@@ -401,11 +398,9 @@ fn losing_active_segment_keeps_other_segments_across_reopens() {
 
 #[test]
 fn one_unreadable_segment_header_quarantines_but_many_prevent_opening_disk() {
-    let (fixture, shard_bytes, disk_settings) = (
-        DiskFixture::new(),
-        40_000 / 64 * 64,
-        test_disk_settings(SEGMENT_BYTES, 40),
-    );
+    let fixture = DiskFixture::new();
+    let shard_bytes = 40_000 / 64 * 64;
+    let disk_settings = test_disk_settings(SEGMENT_BYTES, 40);
     let disk_store = create_disk_store(fixture.disk.clone(), disk_settings).unwrap();
     (0..60).for_each(|number| assert_eq!(store(&disk_store, number, shard_bytes), Ok(())));
     drop(disk_store);
@@ -538,10 +533,8 @@ fn damaged_keys_include_missing_shards_and_exclude_unreferenced_ones() {
     let disk_store =
         create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
     assert_eq!(store(&disk_store, 1, SMALL_SHARD_BYTES), Ok(()));
-    let (present_key, missing_key) = (
-        shard_key(1, SMALL_SHARD_BYTES),
-        shard_key(2, SMALL_SHARD_BYTES),
-    );
+    let present_key = shard_key(1, SMALL_SHARD_BYTES);
+    let missing_key = shard_key(2, SMALL_SHARD_BYTES);
     assert_eq!(
         disk_store.find_missing(vec![present_key, missing_key]),
         Ok(vec![missing_key])

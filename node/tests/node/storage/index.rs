@@ -21,7 +21,8 @@ fn list_all_shard_keys(
     disk_store: &TestStore,
     page_size: usize,
 ) -> Vec<tenfour_node::store::ShardKey> {
-    let (mut keys, mut cursor) = (Vec::new(), None);
+    let mut keys = Vec::new();
+    let mut cursor = None;
     loop {
         let page = disk_store.list_copies(cursor, page_size).unwrap();
         keys.extend(page.copies.iter().map(|listed_shard| listed_shard.key));
@@ -132,8 +133,8 @@ fn listing_merges_new_and_checkpointed_rows_and_omits_deleted_shards() {
     // below stay in memory.
     drop(disk_store);
     let disk_store = open_disk_store(fixture.disk.clone(), disk_settings).unwrap();
-    let (added_shard_numbers, deleted_shard_numbers): (Vec<u64>, Vec<u64>) =
-        ((1..400).step_by(7).collect(), (0..90).collect());
+    let added_shard_numbers: Vec<u64> = (1..400).step_by(7).collect();
+    let deleted_shard_numbers: Vec<u64> = (0..90).collect();
     store_shards(&disk_store, &added_shard_numbers);
     present_shard_numbers.extend(&added_shard_numbers);
     assert_eq!(
@@ -351,7 +352,8 @@ fn closed_index_subprocess() {
     let fixture = DiskFixture::new();
     let disk_store =
         create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 64)).unwrap();
-    let (nofile_limit, fsize_limit) = (getrlimit(Resource::Nofile), getrlimit(Resource::Fsize));
+    let nofile_limit = getrlimit(Resource::Nofile);
+    let fsize_limit = getrlimit(Resource::Fsize);
     setrlimit(
         Resource::Nofile,
         Rlimit {

@@ -19,7 +19,8 @@ const DISK_SETTINGS: fn() -> DiskSettings = || test_disk_settings(SEGMENT_BYTES,
 /// several checkpoints. Returns the numbers of the remaining shards and of the deleted shards.
 fn populate_disk(fixture: &mut DiskFixture) -> (Vec<u64>, Vec<u64>) {
     let disk_store = create_disk_store(fixture.disk.clone(), DISK_SETTINGS()).unwrap();
-    let (mut present_shard_numbers, mut deleted_shard_numbers) = (Vec::new(), Vec::new());
+    let mut present_shard_numbers = Vec::new();
+    let mut deleted_shard_numbers = Vec::new();
     let mut disk_store = Some(disk_store);
     for batch_index in 0..3 {
         let batch_store = disk_store
@@ -203,7 +204,8 @@ fn index_damaged_at_runtime_recovers_automatically() {
 
 #[test]
 fn losing_segment_summaries_in_fjall_journal_loses_no_shard() {
-    let (mut fixture, disk_settings) = (DiskFixture::new(), test_disk_settings(SEGMENT_BYTES, 8));
+    let mut fixture = DiskFixture::new();
+    let disk_settings = test_disk_settings(SEGMENT_BYTES, 8);
     let disk_store = create_disk_store(fixture.disk.clone(), disk_settings).unwrap();
     (0..20).for_each(|number| assert_eq!(store(&disk_store, number, SMALL_SHARD_BYTES), Ok(())));
     drop(disk_store);

@@ -349,7 +349,8 @@ fn mostly_dead_segments_are_compacted_without_loss() {
 #[test]
 fn compaction_of_large_records_terminates_and_frees_full_disk() {
     let fixture = DiskFixture::new();
-    let (large_shard_bytes, medium_shard_bytes) = (120_000 / 64 * 64, 80_000 / 64 * 64);
+    let large_shard_bytes = 120_000 / 64 * 64;
+    let medium_shard_bytes = 80_000 / 64 * 64;
     let disk_store =
         create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 12)).unwrap();
     let mut pair_count = 0;
@@ -451,10 +452,8 @@ fn free_segments_are_returned_to_the_file_system_and_reused() {
     let disk_store = create_disk_store(fixture.disk.clone(), disk_settings).unwrap();
     let stored_count = fill_disk(&disk_store);
     let is_kept = |number: &u64| number.is_multiple_of(100);
-    let (file_bytes_when_full, capacity_bytes) = (
-        total_segment_file_bytes(&fixture.disk),
-        disk_store.status().capacity_bytes,
-    );
+    let file_bytes_when_full = total_segment_file_bytes(&fixture.disk);
+    let capacity_bytes = disk_store.status().capacity_bytes;
     let deleted_shard_numbers = (0..stored_count).filter(|number| !is_kept(number));
     delete_in_one_request(&disk_store, deleted_shard_numbers, SMALL_SHARD_BYTES);
     let was_space_released = (0..900).any(|_| {

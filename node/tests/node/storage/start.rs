@@ -271,10 +271,8 @@ fn index_stays_compatible_with_old_release_until_feature_level_is_raised() {
     let (checkpoint, segment_summaries) = read_checkpoint(&fixture.index_dir(), 30);
     assert_eq!(checkpoint[0], 1);
     for (segment_number, summary) in (0..).zip(segment_summaries) {
-        let (summary, mut header_order) = (
-            summary.unwrap_or_else(|| panic!("no summary of segment {segment_number}")),
-            0,
-        );
+        let summary = summary.unwrap_or_else(|| panic!("no summary of segment {segment_number}"));
+        let mut header_order = 0;
         fixture
             .disk
             .corrupt_file(&segment_file_name(segment_number), |contents| {
@@ -512,7 +510,8 @@ fn write_segment_files(dir: &Path, segment_count: u32) {
 #[ignore = "benchmark: startup time with 20,000 segments, with and without an index"]
 fn measure_startup_time() {
     let dir = tempfile::tempdir().unwrap();
-    let (open_disk, segment_count) = (|| RealDisk::open(dir.path()).unwrap(), 20_000);
+    let open_disk = || RealDisk::open(dir.path()).unwrap();
+    let segment_count = 20_000;
     let disk_settings = test_disk_settings(64 << 20, 2 * u64::from(segment_count));
     drop(create_disk_store(open_disk(), disk_settings).unwrap());
     let delete_index = || std::fs::remove_dir_all(open_disk().index_dir()).unwrap();

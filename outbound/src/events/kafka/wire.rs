@@ -104,11 +104,9 @@ pub(super) fn decode_metadata_response(
     }
     let mut broker_addresses = BTreeMap::new();
     for _ in 0..body.try_get_i32()? {
-        let (broker_id, host, port) = (
-            body.try_get_i32()?,
-            read_string(&mut body)?,
-            body.try_get_i32()?,
-        );
+        let broker_id = body.try_get_i32()?;
+        let host = read_string(&mut body)?;
+        let port = body.try_get_i32()?;
         read_string(&mut body)?; // rack
         broker_addresses.insert(
             broker_id,
@@ -124,7 +122,8 @@ pub(super) fn decode_metadata_response(
     }
     body.try_get_i32()?; // controller_id
     for _ in 0..body.try_get_i32()? {
-        let (error_code, topic_name) = (body.try_get_i16()?, read_string(&mut body)?);
+        let error_code = body.try_get_i16()?;
+        let topic_name = read_string(&mut body)?;
         body.try_get_u8()?; // is_internal
         let mut leaders_by_partition = BTreeMap::new();
         for _ in 0..body.try_get_i32()? {
@@ -180,18 +179,18 @@ pub(super) fn decode_produce_response(
     api_version: i16,
     mut body: Bytes,
 ) -> io::Result<ProduceResponse> {
-    let (topic_count, _name, partition_count) = (
-        body.try_get_i32()?,
-        read_string(&mut body)?,
-        body.try_get_i32()?,
-    );
+    let topic_count = body.try_get_i32()?;
+    let _name = read_string(&mut body)?;
+    let partition_count = body.try_get_i32()?;
     if (topic_count, partition_count) != (1, 1) {
         return Err(io::Error::other(
             "invalid response from the Kafka broker: expected a result for exactly one partition",
         ));
     }
-    let (_partition, error_code) = (body.try_get_i32()?, body.try_get_i16()?);
-    let (_base_offset, _log_append_time) = (body.try_get_i64()?, body.try_get_i64()?);
+    let _partition = body.try_get_i32()?;
+    let error_code = body.try_get_i16()?;
+    let _base_offset = body.try_get_i64()?;
+    let _log_append_time = body.try_get_i64()?;
     if api_version >= 5 {
         body.try_get_i64()?; // log_start_offset
     }

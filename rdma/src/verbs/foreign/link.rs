@@ -113,7 +113,9 @@ impl Link {
 
     pub(super) fn local_address(&self) -> QueuePairAddress {
         let port = &self.domain_state.port;
-        let (qp_number, gid, psn) = (self.transport.number(), self.local_gid.bytes, self.psn);
+        let qp_number = self.transport.number();
+        let gid = self.local_gid.bytes;
+        let psn = self.psn;
         QueuePairAddress {
             number: qp_number,
             gid,
@@ -216,7 +218,8 @@ impl Link {
             bytes: length,
             key: self.domain_state.pool_region.local_key(),
         };
-        let (address, key) = (remote_address.address, remote_address.key);
+        let address = remote_address.address;
+        let key = remote_address.key;
         let work_request_kind = match &memory {
             OperationMemory::Buffer(_) => WorkRequestKind::Read {
                 local: local_buffer,

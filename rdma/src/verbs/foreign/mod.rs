@@ -206,7 +206,8 @@ impl ForeignDomain {
     /// needs no `connect` call, allows no remote access and does not support immediate data. If all
     /// DC queue pairs are in use, waits up to the operation timeout for one.
     pub async fn connect_dc_target(&self, target: &DcTarget) -> Result<ForeignPair, ForeignError> {
-        let (domain_state, target) = (self.0.clone(), *target);
+        let domain_state = self.0.clone();
+        let target = *target;
         domain_state
             .ensure_completion_task()
             .map_err(ForeignError::Device)?;
@@ -497,7 +498,8 @@ impl ForeignPair {
     /// The queue pair must have been created with `PeerAccess::WriteOnly` or
     /// `PeerAccess::ReadWrite`.
     pub fn expose_for_write(&self, memory: Buffer) -> Result<ExposedMemory<Buffer>, ForeignError> {
-        let (pool_offset, bytes) = (memory.pool_offset(), memory.len());
+        let pool_offset = memory.pool_offset();
+        let bytes = memory.len();
         if memory.is_externally_owned() || !self.link().pool().owns_buffer(&memory) {
             return Err(ForeignError::OtherDomain);
         }
@@ -507,7 +509,8 @@ impl ForeignPair {
     /// Lets the peer read `memory` until the returned `ExposedMemory` is revoked or dropped. The
     /// queue pair must have been created with `PeerAccess::ReadWrite`.
     pub fn expose_for_read(&self, memory: Frozen) -> Result<ExposedMemory<Frozen>, ForeignError> {
-        let (pool_offset, bytes) = (memory.pool_offset(), memory.len());
+        let pool_offset = memory.pool_offset();
+        let bytes = memory.len();
         if memory.is_externally_owned() || !self.link().pool().owns_frozen(&memory) {
             return Err(ForeignError::OtherDomain);
         }

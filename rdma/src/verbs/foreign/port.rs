@@ -74,14 +74,10 @@ impl Port {
         let attributes = query_port(context, port_number)?;
         let gids = read_gid_table(context, port_number, attributes.gid_tbl_len);
         let is_active = attributes.state == ibv_port_state::IBV_PORT_ACTIVE && !gids.is_empty();
-        let (lid, mtu) = (
-            attributes.lid,
-            attributes.active_mtu.max(ibv_mtu::IBV_MTU_256),
-        );
-        let (is_ethernet, preferred_gid) = (
-            attributes.link_layer == LINK_LAYER_ETHERNET,
-            address.map(address_to_gid),
-        );
+        let lid = attributes.lid;
+        let mtu = attributes.active_mtu.max(ibv_mtu::IBV_MTU_256);
+        let is_ethernet = attributes.link_layer == LINK_LAYER_ETHERNET;
+        let preferred_gid = address.map(address_to_gid);
         Ok(is_active.then_some(Self {
             number: port_number,
             lid,
@@ -95,7 +91,8 @@ impl Port {
 
     #[cfg(test)]
     pub(super) fn for_tests(is_ethernet: bool, traffic_class_and_sl: (u8, u8)) -> Self {
-        let (mtu, gids) = (ibv_mtu::IBV_MTU_1024, Vec::new());
+        let mtu = ibv_mtu::IBV_MTU_1024;
+        let gids = Vec::new();
         Self {
             number: 1,
             lid: 0,
@@ -125,10 +122,8 @@ fn select_gid_from_table(
     let find_first =
         |predicate: &dyn Fn(&Gid) -> bool| gids.iter().find(|gid| predicate(gid)).copied();
     let find_in_same_family = |reference_gid: &[u8; 16]| {
-        let (family, prefer_roce_v2) = (
-            AddressFamily::from_gid(reference_gid),
-            AddressFamily::from_gid(reference_gid) != AddressFamily::LinkLocalIpv6,
-        );
+        let family = AddressFamily::from_gid(reference_gid);
+        let prefer_roce_v2 = AddressFamily::from_gid(reference_gid) != AddressFamily::LinkLocalIpv6;
         let preferred_version_gid = find_first(&|candidate| {
             AddressFamily::from_gid(&candidate.bytes) == family
                 && candidate.is_roce_v2 == prefer_roce_v2
@@ -254,10 +249,8 @@ mod tests {
         ];
         let chosen_index = |preferred_address: Option<&str>, peer_address: Option<&str>| {
             let parse_gid = |text: &str| address_to_gid(text.parse().unwrap());
-            let (preferred_gid, peer_gid) = (
-                preferred_address.map(parse_gid),
-                peer_address.map(parse_gid),
-            );
+            let preferred_gid = preferred_address.map(parse_gid);
+            let peer_gid = peer_address.map(parse_gid);
             select_gid_from_table(&gids, preferred_gid.as_ref(), peer_gid.as_ref())
                 .unwrap()
                 .index

@@ -72,10 +72,8 @@ impl Drop for ClosingWindow {
 
 impl DevicePermission for GrantResources {
     fn revoke(self: Box<Self>, on_revoked: RevocationCallback) {
-        let (link, rkey) = (
-            self.link.upgrade(),
-            self.binding.as_ref().map(|binding| binding.key),
-        );
+        let link = self.link.upgrade();
+        let rkey = self.binding.as_ref().map(|binding| binding.key);
         let is_revoked = Arc::new(AtomicBool::new(false));
         let revoked_flag = is_revoked.clone();
         let on_revoked: RevocationCallback = Box::new(move || {

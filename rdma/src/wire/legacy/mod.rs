@@ -104,7 +104,8 @@ mod tests {
             Salt::new(HKDF_SHA256, &documented_vector_bytes("session")).extract(&x25519_secret),
         );
         let mut sealer = derive_record_ciphers(&secret, true).unwrap().0;
-        let (mut first_record, mut second_record) = (Vec::new(), Vec::new());
+        let mut first_record = Vec::new();
+        let mut second_record = Vec::new();
         sealer.seal([&b"10-4"[..]], usize::MAX, &mut first_record);
         sealer.seal([&b"over"[..], b" and out"], usize::MAX, &mut second_record);
         assert_documented(&[
@@ -126,7 +127,8 @@ mod tests {
     fn only_the_two_ends_share_the_secret() {
         let [left, right, outsider] =
             std::array::from_fn(|_| EphemeralKeyPair::generate().unwrap());
-        let (left_public_key, right_public_key) = (left.public_key, right.public_key);
+        let left_public_key = left.public_key;
+        let right_public_key = right.public_key;
         let left_channel_binding = left
             .derive_shared_secret(&right_public_key, &[1; 32])
             .unwrap()

@@ -48,7 +48,9 @@ impl Sealer {
         input_limit_bytes: usize,
         out: &mut Vec<u8>,
     ) -> usize {
-        let (mut parts, mut part, mut consumed_bytes) = (parts.into_iter(), &[][..], 0);
+        let mut parts = parts.into_iter();
+        let mut part = &[][..];
+        let mut consumed_bytes = 0;
         while consumed_bytes < input_limit_bytes {
             let record_start = out.len();
             out.extend_from_slice(&[0; HEADER_BYTES]);
@@ -79,10 +81,8 @@ impl Sealer {
     /// in place and appends the tag.
     #[allow(clippy::expect_used)] // AES-GCM's length limit is far above the size of a record.
     fn finish_record(&mut self, out: &mut Vec<u8>, record_start: usize, plaintext_len: usize) {
-        let (header, (key, nonce)) = (
-            (plaintext_len as u32).to_le_bytes(),
-            self.0.next_key_and_nonce(),
-        );
+        let header = (plaintext_len as u32).to_le_bytes();
+        let (key, nonce) = self.0.next_key_and_nonce();
         let (header_space, plaintext) = out[record_start..].split_at_mut(HEADER_BYTES);
         header_space.copy_from_slice(&header);
         let tag = key
@@ -271,7 +271,8 @@ mod tests {
 
     #[test]
     fn both_ends_rotate_keys_at_the_same_record() {
-        let ((mut sealer, mut opener), mut stream) = (cipher_pair(), Vec::new());
+        let (mut sealer, mut opener) = cipher_pair();
+        let mut stream = Vec::new();
         (sealer.0.next_record_number, opener.keys.next_record_number) =
             (RECORDS_PER_KEY - 1, RECORDS_PER_KEY - 1);
         for part in [b"last", b"next", b"more"] {

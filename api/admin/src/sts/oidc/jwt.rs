@@ -158,10 +158,8 @@ impl VerificationKey {
             match (jwk.kty.as_str(), jwk.crv.as_deref()) {
                 // Some providers prepend a zero sign byte to the RSA parameters.
                 ("RSA", _) => {
-                    let (modulus, exponent) = (
-                        strip_leading_zeros(&decode_base64(jwk.n)?),
-                        strip_leading_zeros(&decode_base64(jwk.e)?),
-                    );
+                    let modulus = strip_leading_zeros(&decode_base64(jwk.n)?);
+                    let exponent = strip_leading_zeros(&decode_base64(jwk.e)?);
                     (
                         AlgorithmFamily::Rsa.algorithms(),
                         DecodingKey::from_rsa_raw_components(&modulus, &exponent),

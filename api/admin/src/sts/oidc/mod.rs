@@ -104,10 +104,8 @@ pub async fn verify_token(
             "The token's issuer (iss claim) does not match the identity provider's URL",
         ));
     }
-    let (key_cache, issuer) = (
-        SigningKeyCache::for_provider(&provider.url),
-        issuers.for_url(&provider.url),
-    );
+    let key_cache = SigningKeyCache::for_provider(&provider.url);
+    let issuer = issuers.for_url(&provider.url);
     let mut keys = key_cache.get_or_fetch(false, issuer).await?;
     if token.verify(&keys).is_none() {
         keys = key_cache.get_or_fetch(true, issuer).await?;

@@ -74,7 +74,8 @@ impl AccessLogBuffer {
                 Ok(()) => {}
                 Err(WriteError::Access(error)) => {
                     self.record_dropped_lines(&lines);
-                    let (source, target) = (&stream.source_bucket, &stream.target.bucket);
+                    let source = &stream.source_bucket;
+                    let target = &stream.target.bucket;
                     tracing::warn!(
                         %source,
                         target,
@@ -106,8 +107,8 @@ impl LogTarget {
         time_ms: u64,
     ) -> Option<ObjectKey> {
         let datetime = datetime_from_ms(time_ms);
-        let (timestamp, random_suffix) =
-            (datetime.format(TIME_FORMAT).ok()?, rand::random::<u64>());
+        let timestamp = datetime.format(TIME_FORMAT).ok()?;
+        let random_suffix = rand::random::<u64>();
         let partition_prefix = match self.keys {
             LogKeyFormat::Unspecified | LogKeyFormat::Simple => String::new(),
             LogKeyFormat::ByEventTime | LogKeyFormat::ByDeliveryTime => {

@@ -227,7 +227,8 @@ mod tests {
             host: Some(&long_field),
             ..AccessLogEntry::default()
         };
-        let (busy_writer, quiet_writer) = (writer_for_bucket("busy"), writer_for_bucket("quiet"));
+        let busy_writer = writer_for_bucket("busy");
+        let quiet_writer = writer_for_bucket("quiet");
         for _ in 0..500 {
             busy_writer.write(&entry);
         }

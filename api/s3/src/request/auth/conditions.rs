@@ -255,7 +255,8 @@ mod tests {
                 .get("s3:RequestObjectTag/a")
                 .map(|values| values.join(","))
         };
-        let (header_v2, presigned_v4) = (&SignatureKind::HeaderV2, &SignatureKind::PresignedV4);
+        let header_v2 = &SignatureKind::HeaderV2;
+        let presigned_v4 = &SignatureKind::PresignedV4;
         assert_eq!(
             tag_value("/b/k", &[("x-amz-tagging", "a=ä")], header_v2).as_deref(),
             Some("ä")

@@ -171,7 +171,8 @@ fn unparsable_header_names(headers: &HeaderMap) -> impl Iterator<Item = HeaderNa
 
 fn has_invalid_range(headers: &HeaderMap) -> bool {
     let mut ranges = headers.get_all(RANGE).iter();
-    let (first_range, second_range) = (ranges.next(), ranges.next());
+    let first_range = ranges.next();
+    let second_range = ranges.next();
     // Treat `bytes=-` as invalid, although s3s would parse it as a suffix of zero bytes.
     let is_valid =
         |text: &str| text.is_empty() || (text != "bytes=-" && Range::parse(text).is_ok());

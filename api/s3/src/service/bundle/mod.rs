@@ -292,7 +292,8 @@ impl BundleDownload {
             let open_results = self.open_batch(open_errors.len()).await;
             open_errors.extend(open_results.into_iter().map(Result::err));
         }
-        let (mut missing_keys, mut other_error) = (Vec::new(), None);
+        let mut missing_keys = Vec::new();
+        let mut other_error = None;
         for (key_index, error) in open_errors.into_iter().enumerate() {
             let Some(error) = error else { continue };
             self.record_key_outcome(key_index, Some(&error), started_at.elapsed());
@@ -314,8 +315,10 @@ impl BundleDownload {
         mut opened_at: Instant,
         mut writer: BundleWriter,
     ) -> io::Result<()> {
-        let (mut unsent_batch_results, mut key_index) = (first_batch.into_iter(), 0);
-        let (mut totals, mut skipped_keys) = (BundleTotals::default(), Vec::new());
+        let mut unsent_batch_results = first_batch.into_iter();
+        let mut key_index = 0;
+        let mut totals = BundleTotals::default();
+        let mut skipped_keys = Vec::new();
         let member_names = tar::MemberNames::new(&self.keys);
         while key_index < self.keys.len() {
             let started_at = Instant::now();
@@ -428,7 +431,8 @@ async fn write_object(
     member_name: &str,
     mut object: OpenObject,
 ) -> io::Result<()> {
-    let (size, mut written_bytes) = (object.manifest.size, 0);
+    let size = object.manifest.size;
+    let mut written_bytes = 0;
     let header = tar::member_header_blocks(member_name, size, object.manifest.modified_ms);
     writer.write(&header).await?;
     while written_bytes < size {

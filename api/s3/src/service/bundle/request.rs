@@ -173,7 +173,9 @@ fn deserialize_bounded_keys<'de, D: Deserializer<'de>>(
 
 fn parse_xml_keys(body: &[u8]) -> Option<Vec<String>> {
     let text = std::str::from_utf8(body).ok()?;
-    let (mut reader, mut keys, mut depth) = (Reader::from_str(text), Vec::new(), 0_usize);
+    let mut reader = Reader::from_str(text);
+    let mut keys = Vec::new();
+    let mut depth = 0_usize;
     loop {
         match reader.read_event().ok()? {
             Event::Start(element) => match (depth, element.local_name().as_ref()) {

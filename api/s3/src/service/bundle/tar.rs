@@ -137,7 +137,8 @@ fn pax_record(keyword: &str, value: &str) -> String {
 
 fn ustar_block(name: &str, size: u64, modified_s: u64, type_flag: u8) -> [u8; BLOCK_BYTES] {
     let mut block = [0; BLOCK_BYTES];
-    let (size, modified_s) = (size.min(OCTAL_FIELD_MAX), modified_s.min(OCTAL_FIELD_MAX));
+    let size = size.min(OCTAL_FIELD_MAX);
+    let modified_s = modified_s.min(OCTAL_FIELD_MAX);
     // The ustar fields mode, uid, gid, size and mtime. The checksum field follows, and holds spaces
     // while the checksum is computed.
     let numeric_fields =

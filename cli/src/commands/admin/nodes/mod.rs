@@ -332,7 +332,8 @@ async fn wait_for_slot_moves(
     metadata: &Metadata,
     count_remaining_slots: impl Fn(&ClusterMap) -> Result<usize>,
 ) -> Result<()> {
-    let (mut last_reported_count, mut last_map_epoch) = (usize::MAX, None);
+    let mut last_reported_count = usize::MAX;
+    let mut last_map_epoch = None;
     loop {
         let map = metadata.refresh_map().await?;
         if last_map_epoch.replace(map.epoch) != Some(map.epoch) {

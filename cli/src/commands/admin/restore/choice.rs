@@ -200,10 +200,8 @@ pub(super) fn choose_backup(
             }
         }
     };
-    let (newest_number, newest_created_ms) = (
-        newest_backup.catalogue.number,
-        newest_backup.catalogue.created_ms,
-    );
+    let newest_number = newest_backup.catalogue.number;
+    let newest_created_ms = newest_backup.catalogue.created_ms;
     let other_series_backups = restorable_backups
         .iter()
         .filter(|other| !is_same_series(newest_backup, other));
@@ -378,10 +376,8 @@ mod tests {
             parse_timestamp_or_age_ms("1970-01-02T00:00:00Z").unwrap(),
             86_400_000
         );
-        let (now_ms, hour_ago_ms) = (
-            parse_timestamp_or_age_ms("0").unwrap(),
-            parse_timestamp_or_age_ms("1h").unwrap(),
-        );
+        let now_ms = parse_timestamp_or_age_ms("0").unwrap();
+        let hour_ago_ms = parse_timestamp_or_age_ms("1h").unwrap();
         assert!((3_599_000..=3_601_000).contains(&(now_ms - hour_ago_ms)));
         assert!(
             parse_timestamp_or_age_ms("yesterday")

@@ -264,8 +264,8 @@ impl RestoreJob {
              stop tenfour@meta`)",
         )?;
         let replicas_to_rejoin = self.find_replicas_to_rejoin(&survivor)?;
-        let (disks, survivor_backup_history) =
-            (self.open_disks()?, survivor.read_backup_catalog()?);
+        let disks = self.open_disks()?;
+        let survivor_backup_history = survivor.read_backup_catalog()?;
         let backups = disks
             .as_ref()
             .map(|disks| disks.list_backups())
@@ -377,10 +377,8 @@ impl RestoreJob {
     }
 
     fn open_disks(&self) -> Result<Option<Arc<RecoveryDisks>>> {
-        let (cluster_id, cluster_key) = (
-            self.cluster_config.cluster_id()?,
-            self.cluster_config.read_cluster_key()?,
-        );
+        let cluster_id = self.cluster_config.cluster_id()?;
+        let cluster_key = self.cluster_config.read_cluster_key()?;
         let (disks, failures) = match &self.disk_source {
             DiskSource::Skipped => return Ok(None),
             DiskSource::Directories(dirs) => {

@@ -233,10 +233,8 @@ async fn find_disks_and_topology(
         Err(_) if arguments.skip_disks => Vec::new(),
         seeds => seeds?,
     };
-    let (cluster_id, cluster_key) = (
-        cluster_config.cluster_id()?,
-        cluster_config.read_cluster_key()?,
-    );
+    let cluster_id = cluster_config.cluster_id()?;
+    let cluster_key = cluster_config.read_cluster_key()?;
     let discovery = discover_cluster(cluster_id, &cluster_key, seeds)
         .await
         .context("failed to connect to the storage nodes that hold the metadata backups")?;
@@ -281,7 +279,8 @@ fn check_running_as_owner(path: &Path) -> Result<()> {
     let Some((existing_ancestor, file_metadata)) = existing_ancestor else {
         return Ok(());
     };
-    let (owner_uid, current_uid) = (file_metadata.uid(), geteuid().as_raw());
+    let owner_uid = file_metadata.uid();
+    let current_uid = geteuid().as_raw();
     // If `path` does not exist yet, accept any non-root user, because a user who can create it is
     // probably the metadata service's user. Root can create it anywhere, so accept root only if
     // root owns the nearest existing ancestor.

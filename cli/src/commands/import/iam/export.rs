@@ -204,7 +204,8 @@ fn is_export_file(file_name: &str) -> bool {
 fn unzip_export_files(bytes: &[u8]) -> Result<FileContentsByName> {
     let archive = ZipArchive::from_slice(bytes)
         .context("the MinIO IAM export is not a complete ZIP archive")?;
-    let (mut files, mut budget_bytes) = (FileContentsByName::new(), EXPORT_BYTES_MAX);
+    let mut files = FileContentsByName::new();
+    let mut budget_bytes = EXPORT_BYTES_MAX;
     let mut entry_headers = archive.entries();
     while let Some(header) = entry_headers.next_entry()? {
         // A repacked archive may use different directories, or backslashes as separators.
@@ -235,7 +236,8 @@ fn unzip_export_files(bytes: &[u8]) -> Result<FileContentsByName> {
 
 fn read_export_dir(dir: &Path) -> Result<FileContentsByName> {
     let assets_dir = dir.join(ASSETS_DIR_NAME);
-    let (mut files, mut budget_bytes) = (FileContentsByName::new(), EXPORT_BYTES_MAX);
+    let mut files = FileContentsByName::new();
+    let mut budget_bytes = EXPORT_BYTES_MAX;
     for entry in std::fs::read_dir(if assets_dir.is_dir() {
         &assets_dir
     } else {

@@ -89,8 +89,9 @@ fn merge_into_batches(steps: Vec<IdentityChange>) -> Vec<IdentityChange> {
     let mut batches = Vec::new();
     let mut steps = steps.into_iter().peekable();
     while steps.peek().is_some() {
-        let (mut documents, mut access_key_records, mut batch_bytes) =
-            (BTreeMap::new(), Vec::new(), 0);
+        let mut documents = BTreeMap::new();
+        let mut access_key_records = Vec::new();
+        let mut batch_bytes = 0;
         while let Some(step) = steps.next_if(|_| batch_bytes < BATCH_TARGET_BYTES) {
             for (document_key, document_json) in step.documents {
                 batch_bytes += document_json.as_ref().map_or(0, String::len);

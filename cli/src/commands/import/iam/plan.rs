@@ -383,10 +383,8 @@ impl<'a> ImportPlanner<'a> {
             ));
         }
         let is_enabled = account.status == Status::Enabled && parent_status == Status::Enabled;
-        let (session_policy, expires_at_ms) = (
-            account.effective_session_policy()?,
-            account.expires_at_ms()?,
-        );
+        let session_policy = account.effective_session_policy()?;
+        let expires_at_ms = account.expires_at_ms()?;
         let own_groups = account.groups.iter().flatten().map(String::as_str);
         let parent_groups = self.groups_by_user.get(parent_name);
         let extra_groups: BTreeSet<&str> = own_groups
@@ -650,10 +648,8 @@ impl<'a> ImportPlanner<'a> {
     }
 
     fn put_document<D: Document>(&mut self, document: &D) -> Result<()> {
-        let (key, text) = (
-            document_key::<D>(document.name()),
-            serde_json::to_string(document)?,
-        );
+        let key = document_key::<D>(document.name());
+        let text = serde_json::to_string(document)?;
         ensure!(
             key.len() + text.len() <= IAM_DOCUMENT_BYTES_MAX,
             "the {} {} would exceed the size limit: it has too many access keys, groups and \

@@ -120,7 +120,9 @@ impl StatementElement {
 /// condition key `user_name_key`.
 pub(super) fn translate(policy: &Value, user_name_key: &str) -> Result<TranslatedPolicy> {
     let minio_statements = OneOrMany::<Value>::deserialize(&policy["Statement"])?;
-    let (mut statements, mut notes, mut used_sids) = (Vec::new(), Vec::new(), BTreeSet::new());
+    let mut statements = Vec::new();
+    let mut notes = Vec::new();
+    let mut used_sids = BTreeSet::new();
     let minio_statements = minio_statements
         .as_slice()
         .iter()

@@ -49,7 +49,8 @@ fn plan_and_apply(export_json: &Value, config: &mut Config) -> Vec<EntryReport> 
 }
 
 fn apply_identity_change(change: IdentityChange, config: &mut Config) {
-    let (mut users, mut identities) = (config.users.clone(), (*config.identities).clone());
+    let mut users = config.users.clone();
+    let mut identities = (*config.identities).clone();
     users.extend(
         change
             .put_users
@@ -91,7 +92,8 @@ fn may_read(config: &Config, access_key: &str, current_time: &str) -> bool {
 
 #[test]
 fn repeated_import_adds_only_what_is_new() {
-    let (mut export, mut config) = (sample_export(), Config::default());
+    let mut export = sample_export();
+    let mut config = Config::default();
     let entries = plan_and_apply(&export, &mut config);
     assert_eq!(
         names_with_outcome(&entries, EntryOutcome::Created),
@@ -173,7 +175,8 @@ fn existing_users_and_keys_are_not_taken_over() {
 
 #[test]
 fn service_account_expires() {
-    let (mut export, mut config) = (sample_export(), Config::default());
+    let mut export = sample_export();
+    let mut config = Config::default();
     export["service_accounts"]["job"]["expiration"] = json!("2027-06-01T02:00:00+02:00");
     plan_and_apply(&export, &mut config);
     assert!(may_read(&config, "job", "2027-05-31T23:59:59Z"));
@@ -196,7 +199,8 @@ fn invalid_or_unsupported_service_accounts_are_skipped() {
             json!({ "Statement": [{ "Effect": "Maybe" }] }),
         ),
     ] {
-        let (mut export, mut config) = (sample_export(), Config::default());
+        let mut export = sample_export();
+        let mut config = Config::default();
         export["service_accounts"]["job"][field] = value;
         assert_eq!(
             names_with_outcome(&plan_and_apply(&export, &mut config), EntryOutcome::Skipped),

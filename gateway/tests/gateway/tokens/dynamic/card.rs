@@ -211,14 +211,10 @@ async fn send_all_ok(server: &ModelServer, requests: Vec<TestRequest>) {
 
 async fn round_trip_objects(server: &ModelServer, object_sizes: &[usize]) {
     for &size in object_sizes {
-        let (bytes, path) = (
-            pseudo_random_bytes(size as u64, size),
-            format!("/photos/{size}"),
-        );
-        let (sender, receiver) = (
-            DcClient::start_with_default_key(&bytes),
-            DcClient::start_with_default_key(&vec![0; size + 5]),
-        );
+        let bytes = pseudo_random_bytes(size as u64, size);
+        let path = format!("/photos/{size}");
+        let sender = DcClient::start_with_default_key(&bytes);
+        let receiver = DcClient::start_with_default_key(&vec![0; size + 5]);
         assert_served_over_rdma(
             &send_ok(rdma_put_request(&path, &sender.token), server).await,
             "200",
@@ -344,10 +340,8 @@ mod ethernet {
     async fn dell_token_headers_are_accepted() {
         let server = start_server(TokenConfig::default()).await;
         for header_name in ["x-rdma-info", "x-amz-meta-rdma-token"] {
-            let (sender, receiver) = (
-                DcClient::start_with_default_key(header_name.as_bytes()),
-                DcClient::start_with_default_key(&vec![0; header_name.len()]),
-            );
+            let sender = DcClient::start_with_default_key(header_name.as_bytes());
+            let receiver = DcClient::start_with_default_key(&vec![0; header_name.len()]);
             let request = TestRequest::new("PUT", "/photos/k", ALICE).header("content-length", "0");
             assert_served_over_rdma(
                 &send_ok(request.header(header_name, &sender.token), &server).await,
@@ -460,10 +454,8 @@ mod ethernet {
         let base_address = u64::from_str_radix(&client.token[..16], 16).unwrap();
         let shifted_token = client.token_with_field(0, &format!("{:016x}", base_address + 1));
         let oversized_token = client.token_with_field(1, "000186a1");
-        let (wrong_rkey_token, wrong_dc_target_token) = (
-            client.token_with_field(2, "0badc0de"),
-            client.token_with_field(4, "0c0ffe"),
-        );
+        let wrong_rkey_token = client.token_with_field(2, "0badc0de");
+        let wrong_dc_target_token = client.token_with_field(4, "0c0ffe");
         send_ok(
             TestRequest::new("PUT", "/photos/old", ALICE).body("old"),
             &server,
@@ -565,10 +557,8 @@ mod ethernet {
     async fn unresponsive_client_fails_only_its_own_transfer() {
         let server = start_server(TokenConfig::default()).await;
         let mut stalled_client = DcClient::start_with_default_key(&pseudo_random_bytes(1, 3 << 20));
-        let (sender, receiver) = (
-            DcClient::start_with_default_key(&pseudo_random_bytes(2, 1 << 20)),
-            DcClient::start_with_default_key(&vec![0; 1 << 20]),
-        );
+        let sender = DcClient::start_with_default_key(&pseudo_random_bytes(2, 1 << 20));
+        let receiver = DcClient::start_with_default_key(&vec![0; 1 << 20]);
         assert_served_over_rdma(
             &send_ok(
                 rdma_put_request("/photos/large", &stalled_client.token),
@@ -579,11 +569,10 @@ mod ethernet {
             3 << 20,
         );
         stalled_client.send_command("stall");
-        let (address, token) = (server.address, stalled_client.token.clone());
-        let (stalled_put, stalled_get) = (
-            rdma_put_request("/photos/k", &token),
-            get_request("/photos/large", &token),
-        );
+        let address = server.address;
+        let token = stalled_client.token.clone();
+        let stalled_put = rdma_put_request("/photos/k", &token);
+        let stalled_get = get_request("/photos/large", &token);
         let stalled_requests_task = tokio::spawn(async move {
             tokio::join!(stalled_put.send(address), stalled_get.send(address))
         });
@@ -791,8 +780,9 @@ mod cuobject {
             let mut line = self.send_command(command);
             while !line.starts_with('=') {
                 let fields: Vec<&str> = line.split(' ').collect();
-                let (token, offset, chunk_len_text) =
-                    (fields[0], fields[1].parse::<usize>().unwrap(), fields[2]);
+                let token = fields[0];
+                let offset = fields[1].parse::<usize>().unwrap();
+                let chunk_len_text = fields[2];
                 let chunk_len: usize = chunk_len_text.parse().unwrap();
                 let response = match command {
                     "put" => {

@@ -68,10 +68,8 @@ fn run_with_mock_nic(nic_kind: &str, test_module: &str) {
         .env(CLIENT_PATH_ENV, temp_path("client"))
         .output()
         .unwrap();
-    let (stdout, stderr) = (
-        String::from_utf8_lossy(&output.stdout),
-        String::from_utf8_lossy(&output.stderr),
-    );
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     let at_least_one_test_passed =
         stdout.contains("test result: ok. ") && !stdout.contains("test result: ok. 0 passed");
     assert!(

@@ -81,10 +81,8 @@ pub(super) fn next_step(
     match unallocated_quota {
         Some(_) if shortfall == 0 => AllocationStep::Settled,
         Some(unallocated_quota) if shortfall <= unallocated_quota => {
-            let (extra_per_group, remainder) = (
-                (unallocated_quota - shortfall) / group_count,
-                (unallocated_quota - shortfall) % group_count,
-            );
+            let extra_per_group = (unallocated_quota - shortfall) / group_count;
+            let remainder = (unallocated_quota - shortfall) % group_count;
             set_shares_step(&|index, group_quota| {
                 capacity_of(group_quota)
                     + extra_per_group
@@ -223,7 +221,8 @@ mod tests {
     }
 
     fn arbitrary_actions() -> impl Strategy<Value = Vec<QuotaAction>> {
-        let (group, bytes) = (0..3usize, 0..60u64);
+        let group = 0..3usize;
+        let bytes = 0..60u64;
         let action = prop_oneof![
             4 => (group.clone(), bytes.clone()).prop_map(|(group, bytes)| QuotaAction::Store(group, bytes)),
             2 => (group.clone(), bytes.clone()).prop_map(|(group, bytes)| QuotaAction::Remove(group, bytes)),

@@ -41,7 +41,8 @@ impl GroupLiveness {
     /// to openraft.
     pub(crate) async fn confirm_leadership(&self) -> bool {
         let metrics = self.raft.server_metrics().borrow().clone();
-        let (vote, membership) = (metrics.vote, metrics.membership_config.membership());
+        let vote = metrics.vote;
+        let membership = metrics.membership_config.membership();
         let committed_log_id = self
             .network
             .log
@@ -122,7 +123,8 @@ impl GroupLiveness {
             .await
             .ok()
             .filter(|connection| connection.max_feature_level >= GROUP_HEARTBEATS_LEVEL)?;
-        let (group_id, probe_timeout) = (self.network.group_id, self.heartbeat_interval);
+        let group_id = self.network.group_id;
+        let probe_timeout = self.heartbeat_interval;
         let response = connection
             .request_with_timeout(
                 probe_timeout,

@@ -30,10 +30,8 @@ async fn idle_connection_detects_loss_of_peer_host() {
     // The long timeout keeps the server from probing the connection. The test later destroys the
     // server's queue pair to simulate a dead host. A probe would then fail and make the server
     // disconnect, which a dead host cannot do.
-    let (server_domain, client_domain) = (
-        open_domain("server", Duration::from_secs(3600)),
-        open_domain("client", Duration::from_secs(1)),
-    );
+    let server_domain = open_domain("server", Duration::from_secs(3600));
+    let client_domain = open_domain("client", Duration::from_secs(1));
     let mut listener = VerbsListener::bind(
         server_domain.devices().unwrap().clone(),
         "10.77.0.1:0".parse().unwrap(),
@@ -119,7 +117,8 @@ async fn deferred_credits_are_returned_when_queue_drains() {
         ))
         .unwrap()
     };
-    let (sender_domain, receiver_domain) = (open_domain("near"), open_domain("far"));
+    let sender_domain = open_domain("near");
+    let receiver_domain = open_domain("far");
     let mut listener = receiver_domain
         .listen(&"verbs:10.77.0.1:0".parse().unwrap())
         .await

@@ -25,10 +25,8 @@ fn open_domain(name: &str, cluster_key: &ClusterKey, tunables: Tunables) -> Doma
 async fn connect_two_domains(tunables: Tunables) -> ([Domain; 2], [Connection; 2]) {
     TimeScale::try_from(8.0).unwrap().set_for_process();
     let cluster_key = ClusterKey::generate();
-    let (local_domain, remote_domain) = (
-        open_domain("local", &cluster_key, tunables.clone()),
-        open_domain("remote", &cluster_key, Tunables::default()),
-    );
+    let local_domain = open_domain("local", &cluster_key, tunables.clone());
+    let remote_domain = open_domain("remote", &cluster_key, Tunables::default());
     let mut listener = remote_domain
         .listen(&"verbs:10.77.0.1:0".parse().unwrap())
         .await
