@@ -501,7 +501,8 @@ async fn write_stripe(
 fn fill_stripe(
     gateway_state: &GatewayState,
     buffers: Vec<Buffer>,
-    (stripe_id, layout): (StripeId, &PackLayout),
+    stripe_id: StripeId,
+    layout: &PackLayout,
     objects: &[PendingObject],
 ) -> Option<StripeBuilder> {
     let mut builder = StripeBuilder::new(buffers, layout.geometry)?;
@@ -550,7 +551,7 @@ async fn encode_stripe(
             WriteError::Overloaded
         })?;
     failpoints::trigger(failpoints::LEASED);
-    let stripe_builder = fill_stripe(gateway_state, buffers, (stripe_id, &layout), objects)
+    let stripe_builder = fill_stripe(gateway_state, buffers, stripe_id, &layout, objects)
         .ok_or_else(too_large_error)?;
     for object in objects {
         object.small_object.budget_permit = None;

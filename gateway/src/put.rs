@@ -290,7 +290,8 @@ impl Gateway {
                 command_id,
                 &body_summary,
                 modified_ms,
-                (extents.clone(), stripe_rows.clone()),
+                extents.clone(),
+                stripe_rows.clone(),
             )
         };
         let commit_result = self
@@ -524,7 +525,8 @@ fn build_commit_command(
     command_id: CommandId,
     body_summary: &BodySummary,
     modified_ms: u64,
-    (extents, stripe_rows): (Vec<Extent>, Vec<StripeRow>),
+    extents: Vec<Extent>,
+    stripe_rows: Vec<StripeRow>,
 ) -> IndexCommand {
     let size = extents.iter().map(|extent| u64::from(extent.bytes)).sum();
     let BodySummary { etag, checksums } = body_summary.clone();

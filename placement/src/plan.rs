@@ -274,8 +274,10 @@ impl<'a> PlacementTable<'a> {
         let by_load_then_draw = |&(disk_a, draw_a): &(usize, u64),
                                  &(disk_b, draw_b): &(usize, u64)| {
             self.cmp_load(
-                (disk_a, self.slot_counts[disk_a] + 1),
-                (disk_b, self.slot_counts[disk_b] + 1),
+                disk_a,
+                self.slot_counts[disk_a] + 1,
+                disk_b,
+                self.slot_counts[disk_b] + 1,
             )
             .then(draw_a.cmp(&draw_b))
         };
@@ -330,8 +332,10 @@ impl<'a> PlacementTable<'a> {
             |(_, disk_a, gain_a), (_, disk_b, gain_b)| {
                 gain_a.cmp(gain_b).then_with(|| {
                     self.cmp_load(
-                        (*disk_a, self.slot_counts[*disk_a]),
-                        (*disk_b, self.slot_counts[*disk_b]),
+                        *disk_a,
+                        self.slot_counts[*disk_a],
+                        *disk_b,
+                        self.slot_counts[*disk_b],
                     )
                 })
             },
@@ -428,8 +432,10 @@ impl<'a> PlacementTable<'a> {
     fn most_loaded_disk(&self, is_disk_stuck: &[bool]) -> Option<usize> {
         let by_load = |&disk_a: &usize, &disk_b: &usize| {
             self.cmp_load(
-                (disk_a, self.slot_counts[disk_a]),
-                (disk_b, self.slot_counts[disk_b]),
+                disk_a,
+                self.slot_counts[disk_a],
+                disk_b,
+                self.slot_counts[disk_b],
             )
             .then(disk_b.cmp(&disk_a))
         };
@@ -471,8 +477,10 @@ impl<'a> PlacementTable<'a> {
             }
             let by_load = |&&disk_a: &&usize, &&disk_b: &&usize| {
                 self.cmp_load(
-                    (disk_a, self.slot_counts[disk_a]),
-                    (disk_b, self.slot_counts[disk_b]),
+                    disk_a,
+                    self.slot_counts[disk_a],
+                    disk_b,
+                    self.slot_counts[disk_b],
                 )
                 .then(disk_a.cmp(&disk_b))
             };
@@ -554,21 +562,16 @@ impl<'a> PlacementTable<'a> {
     fn improves_balance(&self, from_disk: usize, to_disk: usize) -> bool {
         let new_slot_count = self.slot_counts[to_disk] + 1;
         self.cmp_load(
-            (
-                to_disk,
-                new_slot_count + new_slot_count / BALANCE_MARGIN_DIVISOR,
-            ),
-            (from_disk, self.slot_counts[from_disk]),
+            to_disk,
+            new_slot_count + new_slot_count / BALANCE_MARGIN_DIVISOR,
+            from_disk,
+            self.slot_counts[from_disk],
         )
         .is_lt()
     }
 
     /// Compares the loads (slots per unit of weight) of two disks, each given with a slot count.
-    fn cmp_load(
-        &self,
-        (disk_a, slots_a): (usize, u64),
-        (disk_b, slots_b): (usize, u64),
-    ) -> Ordering {
+    fn cmp_load(&self, disk_a: usize, slots_a: u64, disk_b: usize, slots_b: u64) -> Ordering {
         (slots_a * self.domains.disks[disk_b].weight)
             .cmp(&(slots_b * self.domains.disks[disk_a].weight))
     }

@@ -125,7 +125,8 @@ pub async fn resolve_object_acl(
 /// and ACL.
 pub async fn authorize_and_init_bucket(
     backend: &dyn Backend,
-    (requester, bucket_name): (&Requester, &BucketName),
+    requester: &Requester,
+    bucket_name: &BucketName,
     ownership: Option<Ownership>,
     requested_acl: &RequestedAcl,
     settings: &mut BucketSettings,

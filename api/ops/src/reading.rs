@@ -85,7 +85,7 @@ impl ReadRequest {
         access_request: &AccessRequest,
         key: &ObjectKey,
     ) -> Result<ReadOutcome, OpError> {
-        self.open_conditionally(backend, access_request, key, (self.range, ReadRange::All))
+        self.open_conditionally(backend, access_request, key, self.range, ReadRange::All)
             .await
     }
 
@@ -102,7 +102,7 @@ impl ReadRequest {
         } else {
             ReadRange::Head
         };
-        self.open_conditionally(backend, access_request, key, (range, ReadRange::Head))
+        self.open_conditionally(backend, access_request, key, range, ReadRange::Head)
             .await
     }
 
@@ -112,7 +112,8 @@ impl ReadRequest {
         backend: &dyn Backend,
         access_request: &AccessRequest,
         key: &ObjectKey,
-        (requested_range, fallback_range): (ReadRange, ReadRange),
+        requested_range: ReadRange,
+        fallback_range: ReadRange,
     ) -> Result<ReadOutcome, OpError> {
         let read_scope = match fallback_range {
             ReadRange::Head if self.wants_checksums => ReadScope::Checksums,

@@ -65,7 +65,8 @@ pub fn object_acl(bucket: &Bucket, settings: &BucketSettings, attributes: &Attri
 /// Returns a description of the ACL grant that allows `action`, if any. Checks the bucket's ACL,
 /// and then the object's.
 pub fn find_grant(
-    (bucket, settings): (&Bucket, &BucketSettings),
+    bucket: &Bucket,
+    settings: &BucketSettings,
     object_attributes: Option<&Attributes>,
     identity: &Identity,
     action: &str,

@@ -81,7 +81,8 @@ impl SessionContext {
         let mut settings = BucketSettings::default();
         acls::authorize_and_init_bucket(
             backend,
-            (requester, &bucket_name),
+            requester,
+            &bucket_name,
             None,
             &Acl::default(),
             &mut settings,

@@ -61,7 +61,8 @@ impl SessionContext {
     pub(super) async fn open_handle(
         &self,
         access: &AccessRequest,
-        (key, version_id): (&str, Option<&str>),
+        key: &str,
+        version_id: Option<&str>,
         wire_read: Read,
         state: &mut RequestState,
     ) -> Result<Response, Rejection> {
@@ -149,7 +150,8 @@ impl SessionContext {
     pub(super) async fn load_or_close_handle(
         &self,
         access: &AccessRequest,
-        (key, selector): (&str, VersionSelector<'_>),
+        key: &str,
+        selector: VersionSelector<'_>,
         operation: HandleOperation,
     ) -> Result<Response, Rejection> {
         let VersionSelector::Handle(handle_id) = selector else {

@@ -282,7 +282,7 @@ impl SessionContext {
         state: &mut RequestState,
     ) -> (Result<Response, Rejection>, FinalWrite) {
         match self
-            .read_into_client_buffer(access, (key, version_selector), read_params, state)
+            .read_into_client_buffer(access, key, version_selector, read_params, state)
             .await
         {
             Ok((response, final_write)) => (Ok(response), final_write),
@@ -293,7 +293,8 @@ impl SessionContext {
     async fn read_into_client_buffer(
         &self,
         access: &AccessRequest,
-        (key, version_selector): (&str, VersionSelector<'_>),
+        key: &str,
+        version_selector: VersionSelector<'_>,
         (wire_read, destination, uses_crc64): (Read, Option<Remote>, bool),
         state: &mut RequestState,
     ) -> Result<(Response, FinalWrite), Rejection> {
@@ -350,7 +351,7 @@ impl SessionContext {
             return Err(Rejection::new("InvalidRequest", message));
         }
         let (digest, final_write) = self
-            .send_body(&mut *body, (destination, range_bytes), digester, state)
+            .send_body(&mut *body, destination, range_bytes, digester, state)
             .await?;
         let object_metadata = ObjectMetadata {
             manifest,
@@ -421,7 +422,8 @@ impl SessionContext {
         } = self
             .receive_and_store_body(
                 access,
-                (destination, &write_encryption),
+                destination,
+                &write_encryption,
                 content,
                 default_checksum_kind,
                 state,
@@ -446,7 +448,8 @@ impl SessionContext {
     pub(super) async fn receive_and_store_body(
         &self,
         access: &AccessRequest,
-        (destination, write_encryption): (WriteDestination, &WriteEncryption),
+        destination: WriteDestination,
+        write_encryption: &WriteEncryption,
         content: Content,
         default_checksum_kind: ChecksumKind,
         state: &mut RequestState,

@@ -41,7 +41,8 @@ impl SessionContext {
     pub(crate) async fn send_body(
         &self,
         body: &mut dyn BodyStream,
-        (destination, range_bytes): (Option<Remote>, u64),
+        destination: Option<Remote>,
+        range_bytes: u64,
         digester: Digester,
         state: &mut RequestState,
     ) -> Result<([u8; 32], FinalWrite), Rejection> {

@@ -289,19 +289,19 @@ impl ClientSession {
             ToGateway::Request {
                 request_id,
                 request,
-            } => self.handle_request(request_id, (request, None), None),
+            } => self.handle_request(request_id, request, None, None),
             ToGateway::RequestWithKey {
                 request_id,
                 request,
                 key,
-            } => self.handle_request(request_id, (request, Some(key)), None),
+            } => self.handle_request(request_id, request, Some(key), None),
             ToGateway::DirectRequest {
                 request_id,
                 request,
             } => {
                 let follow_up_kind = FollowUpKind::for_operation(&request.operation);
                 let follow_up_kind = follow_up_kind.unwrap_or(FollowUpKind::DirectReadGrants);
-                self.spawn_request(request_id, (request, None), None, Some(follow_up_kind))
+                self.spawn_request(request_id, request, None, None, Some(follow_up_kind))
             }
             ToGateway::Grants { request_id, grants } => {
                 self.handle_follow_up(request_id, FollowUp::DirectReadGrants(grants))
@@ -374,19 +374,21 @@ impl ClientSession {
             buffer: sealed_slot.into_buffer(),
             content_range,
         };
-        self.handle_request(request_id, (request, customer_key), Some(occupied_slot))
+        self.handle_request(request_id, request, customer_key, Some(occupied_slot))
     }
 
     fn handle_request(
         &mut self,
         request_id: u32,
-        (request, customer_key): (Request, Option<CustomerKey>),
+        request: Request,
+        customer_key: Option<CustomerKey>,
         occupied_slot: Option<OccupiedSlot>,
     ) -> Result<(), SessionEndReason> {
         let follow_up_kind = FollowUpKind::for_operation(&request.operation);
         self.spawn_request(
             request_id,
-            (request, customer_key),
+            request,
+            customer_key,
             occupied_slot,
             follow_up_kind,
         )
@@ -395,7 +397,8 @@ impl ClientSession {
     fn spawn_request(
         &mut self,
         request_id: u32,
-        (request, customer_key): (Request, Option<CustomerKey>),
+        request: Request,
+        customer_key: Option<CustomerKey>,
         occupied_slot: Option<OccupiedSlot>,
         follow_up_kind: Option<FollowUpKind>,
     ) -> Result<(), SessionEndReason> {
@@ -543,12 +546,12 @@ impl SessionContext {
             }
             Operation::Head(read) => match version_selector {
                 VersionSelector::Open(version_id) => {
-                    Box::pin(self.open_handle(&access, (&key, version_id), read, state)).await
+                    Box::pin(self.open_handle(&access, &key, version_id, read, state)).await
                 }
                 _ => Box::pin(self.head(&access, (&key, version_selector), read, state)).await,
             },
             Operation::Handle(operation) => {
-                Box::pin(self.load_or_close_handle(&access, (&key, version_selector), operation))
+                Box::pin(self.load_or_close_handle(&access, &key, version_selector, operation))
                     .await
             }
             Operation::Put {
@@ -596,7 +599,7 @@ impl SessionContext {
                 upload,
                 number,
                 content,
-            } => Box::pin(self.upload_part(&access, &key, (&upload, number), content, state)).await,
+            } => Box::pin(self.upload_part(&access, &key, &upload, number, content, state)).await,
             Operation::CompleteUpload {
                 upload,
                 count,

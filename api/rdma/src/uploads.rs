@@ -95,7 +95,8 @@ impl SessionContext {
         &self,
         access_request: &AccessRequest,
         key: &str,
-        (upload_id, part_number): (&str, u32),
+        upload_id: &str,
+        part_number: u32,
         content: Content,
         state: &mut RequestState,
     ) -> Result<Response, Rejection> {
@@ -142,7 +143,8 @@ impl SessionContext {
         let put_result = self
             .receive_and_store_body(
                 access_request,
-                (destination, &write_encryption),
+                destination,
+                &write_encryption,
                 content,
                 checksum_kind,
                 state,

@@ -142,7 +142,8 @@ pub(super) async fn run(config: &RangeReadConfig<'_>, gateway: &BenchGateway) ->
             measure_read_methods(
                 gateway,
                 &mut methods,
-                (content, size.as_usize()),
+                content,
+                size.as_usize(),
                 round_count_and_duration,
             )
             .await?,
@@ -232,7 +233,8 @@ fn gateway_cpu_seconds(gateway: &BenchGateway) -> Result<Option<f64>> {
 async fn measure_read_methods(
     gateway: &BenchGateway,
     methods: &mut [ReadMethod],
-    (content, range_bytes): (Pattern, usize),
+    content: Pattern,
+    range_bytes: usize,
     (round_count, round_duration): (u32, Duration),
 ) -> Result<Vec<ReadMethodResult>> {
     let max_offset = content.len() - range_bytes as u64;

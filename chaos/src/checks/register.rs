@@ -104,7 +104,8 @@ pub fn check_linearizability(records: &[&OperationRecord]) -> LinearizabilityVer
         };
         let Some(next_states) = find_reachable_states(
             &operations,
-            (&pending_op_indexes, &completed_op_indexes),
+            &pending_op_indexes,
+            &completed_op_indexes,
             states,
             op_index,
         ) else {
@@ -350,7 +351,8 @@ fn possible_newest_versions(
 /// A state is skipped if a visited state dominates it, as defined at [`VisitedStates`].
 fn find_reachable_states(
     operations: &[RegisterOperation<'_>],
-    (pending_op_indexes, completed_op_indexes): (&BTreeSet<usize>, &BTreeSet<usize>),
+    pending_op_indexes: &BTreeSet<usize>,
+    completed_op_indexes: &BTreeSet<usize>,
     states: HashSet<SearchState>,
     completing_op_index: usize,
 ) -> Option<Vec<SearchState>> {

@@ -243,7 +243,7 @@ impl Endpoint {
             .as_deref()
             .and_then(|buffer| buffer.get(..response.bytes))
             .unwrap_or_default();
-        self.verify_returned_range(key, range, (&response.object, response.range), data)
+        self.verify_returned_range(key, range, &response.object, response.range, data)
     }
 
     /// Reads the items with one `get_many`, and returns an outcome for each. The outcome is `None`
@@ -269,7 +269,8 @@ impl Endpoint {
                     Some(self.verify_returned_range(
                         &item.key,
                         item.range,
-                        (&item_response.object, item_response.range),
+                        &item_response.object,
+                        item_response.range,
                         data,
                     ))
                 }
@@ -283,7 +284,8 @@ impl Endpoint {
         &self,
         key: &str,
         requested_range: Range,
-        (object, returned_range): (&ObjectInfo, (u64, u64)),
+        object: &ObjectInfo,
+        returned_range: (u64, u64),
         data: &[u8],
     ) -> Outcome {
         let expected_range = |value: Value| match requested_range {

@@ -168,7 +168,8 @@ extern "C" fn tenfour_open_prefix(
 fn try_read_mapped(
     handle: &Handle<OpenObject>,
     offset: u64,
-    (data, size): (DataPtr, usize),
+    data: DataPtr,
+    size: usize,
     call: &Handle<Call>,
 ) -> Option<usize> {
     let open_object = handle.clone_arc()?;
@@ -196,9 +197,9 @@ extern "C" fn tenfour_handle_read(
     count: OutPtr<usize>,
     call: Handle<Call>,
 ) -> ViewPtr<ErrorView> {
-    if let Some(bytes_read) = catch_panic_or(None, || {
-        try_read_mapped(&handle, offset, (data, size), &call)
-    }) {
+    if let Some(bytes_read) =
+        catch_panic_or(None, || try_read_mapped(&handle, offset, data, size, &call))
+    {
         count.set(|| bytes_read);
         return ViewPtr::NULL;
     }

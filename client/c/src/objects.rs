@@ -33,7 +33,8 @@ async fn read_object(
                 object_name,
                 destination,
                 options,
-                (is_registered, release_flag),
+                is_registered,
+                release_flag,
             )
             .await,
         ),
@@ -66,7 +67,8 @@ async fn read_to_host(
     object_name: &ObjectName,
     mut host_buffer: Buffer,
     options: &GetOptions,
-    (is_registered, release_flag): (bool, &ReleaseFlag),
+    is_registered: bool,
+    release_flag: &ReleaseFlag,
 ) -> Result<Got, Error> {
     let buffer_bytes = host_buffer.len();
     let ObjectName { bucket, key } = object_name;

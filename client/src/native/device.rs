@@ -334,7 +334,8 @@ impl Client {
                 .get_in_place(
                     link,
                     bucket_and_key,
-                    (&exported_memory, destination_region),
+                    &exported_memory,
+                    destination_region,
                     options,
                 )
                 .await?
@@ -381,7 +382,8 @@ impl Client {
         &self,
         link: &Arc<Link>,
         bucket_and_key: (&str, &str),
-        (exported_memory, destination_region): (&ExportedRegion, &DeviceRegion),
+        exported_memory: &ExportedRegion,
+        destination_region: &DeviceRegion,
         options: &GetOptions,
     ) -> Result<Option<Got>, AttemptFailure> {
         if destination_region.len() <= GRANT_BYTES_MAX {
@@ -389,7 +391,8 @@ impl Client {
                 .get_chunk_in_place(
                     link,
                     bucket_and_key,
-                    (exported_memory, destination_region),
+                    exported_memory,
+                    destination_region,
                     options,
                 )
                 .await;
@@ -410,7 +413,8 @@ impl Client {
                 .get_chunk_in_place(
                     link,
                     bucket_and_key,
-                    (exported_memory, &chunk_region),
+                    exported_memory,
+                    &chunk_region,
                     &split_read.chunk_options(&chunk_range),
                 )
                 .await;
@@ -426,7 +430,8 @@ impl Client {
         &self,
         link: &Arc<Link>,
         (bucket, key): (&str, &str),
-        (exported_memory, destination_region): (&ExportedRegion, &DeviceRegion),
+        exported_memory: &ExportedRegion,
+        destination_region: &DeviceRegion,
         options: &GetOptions,
     ) -> Result<Option<Got>, AttemptFailure> {
         let grant = link.core.connection.grant_device_write(

@@ -120,7 +120,8 @@ impl Client {
         &'a self,
         link: &'a Arc<Link>,
         bucket_and_key: (&'a str, &'a str),
-        (mut destination, destination_range): (Buffer, Range<usize>),
+        mut destination: Buffer,
+        destination_range: Range<usize>,
         options: &'a GetOptions,
     ) -> BoxedGetFuture<'a> {
         Box::pin(async move {

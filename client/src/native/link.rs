@@ -300,7 +300,8 @@ impl Link {
         };
         Ok(Self::start_after_login(
             connection,
-            (FrameSigner::new(session_keys.to_gateway), frame_verifier),
+            FrameSigner::new(session_keys.to_gateway),
+            frame_verifier,
             welcome,
             customer_key,
             digest_kind,
@@ -310,7 +311,8 @@ impl Link {
 
     fn start_after_login(
         connection: Connection,
-        (frame_signer, frame_verifier): (FrameSigner, FrameVerifier),
+        frame_signer: FrameSigner,
+        frame_verifier: FrameVerifier,
         welcome: Welcome,
         customer_key: Option<CustomerKey>,
         digest_kind: DigestKind,

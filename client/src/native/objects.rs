@@ -99,7 +99,7 @@ impl Client {
                 .await;
         }
         let full_range = 0..destination.len();
-        self.get_into_buffer_range(link, (bucket, key), (destination, full_range), options)
+        self.get_into_buffer_range(link, (bucket, key), destination, full_range, options)
             .await
     }
 
@@ -108,7 +108,8 @@ impl Client {
         &self,
         link: &Arc<Link>,
         (bucket, key): (&str, &str),
-        (destination, buffer_range): (Buffer, std::ops::Range<usize>),
+        destination: Buffer,
+        buffer_range: std::ops::Range<usize>,
         options: &GetOptions,
     ) -> (Option<Buffer>, Result<Got, AttemptFailure>) {
         let range_len = buffer_range.len();
@@ -127,7 +128,8 @@ impl Client {
                         .get_via_pool_buffer(
                             link,
                             (bucket, key),
-                            (grant_failure.buffer, buffer_range),
+                            grant_failure.buffer,
+                            buffer_range,
                             options,
                         )
                         .await;

@@ -154,7 +154,8 @@ impl Client {
                 .get_into_buffer_range(
                     link,
                     bucket_and_key,
-                    (destination, chunk_range.clone()),
+                    destination,
+                    chunk_range.clone(),
                     &chunk_options,
                 )
                 .await;

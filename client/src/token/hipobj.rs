@@ -52,7 +52,10 @@ impl TokenClient {
         let prepare_response = self
             .prepare_and_connect(
                 &queue_pair,
-                (TransferDirection::Put, path_and_query, body_len, 0),
+                TransferDirection::Put,
+                path_and_query,
+                body_len,
+                0,
                 cookie,
             )
             .await?;
@@ -122,7 +125,9 @@ impl TokenClient {
             .run_get_transfer(
                 &queue_pair,
                 write_grant.remote_address(),
-                (path_and_query, requested_bytes, offset),
+                path_and_query,
+                requested_bytes,
+                offset,
             )
             .await;
         // Revoke the gateway's access before using the data; until then the gateway can still
@@ -149,19 +154,19 @@ impl TokenClient {
         &self,
         queue_pair: &ForeignPair,
         buffer_address: RemoteAddress,
-        (path_and_query, requested_bytes, offset): (String, u64, u64),
+        path_and_query: String,
+        requested_bytes: u64,
+        offset: u64,
     ) -> Result<HeaderMap, TokenCallError> {
         let cookie = rand::random();
         queue_pair.post_receive()?;
         let prepare_response = self
             .prepare_and_connect(
                 queue_pair,
-                (
-                    TransferDirection::Get,
-                    path_and_query,
-                    requested_bytes,
-                    offset,
-                ),
+                TransferDirection::Get,
+                path_and_query,
+                requested_bytes,
+                offset,
                 cookie,
             )
             .await?;
@@ -199,7 +204,10 @@ impl TokenClient {
     async fn prepare_and_connect(
         &self,
         queue_pair: &ForeignPair,
-        (direction, path_and_query, transfer_bytes, offset): (TransferDirection, String, u64, u64),
+        direction: TransferDirection,
+        path_and_query: String,
+        transfer_bytes: u64,
+        offset: u64,
         cookie: u32,
     ) -> Result<ConnectResponse, TokenCallError> {
         let local_address = queue_pair.local_address();

@@ -191,7 +191,7 @@ impl Stream {
             };
             // SAFETY: the parameters match the kernel's signature, and the caller guarantees that
             // the stripes are valid device memory.
-            unsafe { self.launch_function(kernel_function, (block_count, stripes), parameters)? };
+            unsafe { self.launch_function(kernel_function, block_count, stripes, parameters)? };
         }
         Ok(())
     }
@@ -205,7 +205,8 @@ impl Stream {
     pub(super) unsafe fn launch_function(
         &self,
         kernel_function: sys::CUfunction,
-        (grid_width, grid_height): (u32, u32),
+        grid_width: u32,
+        grid_height: u32,
         parameters: &mut [*mut c_void],
     ) -> Result<(), DeviceError> {
         let grid_dim = (grid_width, grid_height, 1);

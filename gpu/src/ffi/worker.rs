@@ -239,7 +239,8 @@ impl DeviceWorker {
                         kernels,
                         input_address,
                         chaining_value_buffer_address,
-                        (first_subtree_index, batch_subtree_count),
+                        first_subtree_index,
+                        batch_subtree_count,
                     )?
                 };
                 let subtree_roots_bytes = batch_subtree_count * CHAINING_VALUE_BYTES;
@@ -322,7 +323,8 @@ unsafe fn launch_subtree_hashing(
     kernels: &Blake3Kernels,
     input_address: u64,
     chaining_value_buffer_address: u64,
-    (first_subtree_index, subtree_count): (usize, usize),
+    first_subtree_index: usize,
+    subtree_count: usize,
 ) -> Result<u64, DeviceError> {
     let mut node_count = (subtree_count << SUBTREE_LEVELS) as u64;
     let mut current_level_address = chaining_value_buffer_address;
@@ -373,6 +375,6 @@ unsafe fn launch_tree_level(
     // `TreeLevelParameters`.
     unsafe {
         lane.stream
-            .launch_function(kernel_function, (block_count, 1), &mut parameters)
+            .launch_function(kernel_function, block_count, 1, &mut parameters)
     }
 }

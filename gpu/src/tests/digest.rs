@@ -26,7 +26,7 @@ fn run_tree_level(kernel: &ParsedKernel, parameter_fields: [u64; 4], memory: &mu
         .flat_map(u64::to_le_bytes)
         .collect();
     let block_count = parameter_fields[3].div_ceil(u64::from(THREADS_PER_BLOCK)) as u32;
-    kernel.run_grid((block_count, 1), &[&parameter_bytes, &[]], memory);
+    kernel.run_grid(block_count, 1, &[&parameter_bytes, &[]], memory);
 }
 
 #[test]

@@ -183,7 +183,8 @@ impl ParsedKernel {
     /// Runs all threads of a grid sequentially.
     pub(super) fn run_grid(
         &self,
-        (block_count, stripe_count): (u32, u32),
+        block_count: u32,
+        stripe_count: u32,
         parameters: &[&[u8]; 2],
         memory: &mut (impl VectorMemory + ?Sized),
     ) {
@@ -400,7 +401,8 @@ impl Device for PtxDevice {
             } in split_into_launches(&stripes)
             {
                 parsed_kernel.run_grid(
-                    (block_count, stripes),
+                    block_count,
+                    stripes,
                     &[&stripes_parameter.bytes(), &coefficient_bytes],
                     jobs,
                 );

@@ -122,7 +122,7 @@ impl StagedReplica {
             else {
                 return Err(RestoreError::SurvivorLagging(*child));
             };
-            if !survivor.copy_split_child_to(*child, (*parent, parent_tables), child_tables)? {
+            if !survivor.copy_split_child_to(*child, *parent, parent_tables, child_tables)? {
                 self.unstarted_child_groups.insert(child.0, *parent);
             }
         }

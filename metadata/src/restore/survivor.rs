@@ -200,7 +200,8 @@ impl SurvivingReplica {
     pub(super) fn copy_split_child_to(
         &self,
         child: MetaGroupId,
-        (parent, parent_tables): (MetaGroupId, &GroupTables),
+        parent: MetaGroupId,
+        parent_tables: &GroupTables,
         child_tables: &GroupTables,
     ) -> Result<bool, RestoreError> {
         if self.groups.contains_key(&child.0) {

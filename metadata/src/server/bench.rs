@@ -306,10 +306,8 @@ impl ClusterGroup {
         let commands = detect(
             &view.map,
             &heartbeats,
-            (
-                self.leadership_started_at,
-                self.leadership_started_at + leader_uptime,
-            ),
+            self.leadership_started_at,
+            self.leadership_started_at + leader_uptime,
             timeouts,
         );
         Ok((commands, started_at.elapsed()))

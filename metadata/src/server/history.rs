@@ -48,7 +48,8 @@ impl DeltaHistory {
         } else if old_map.epoch != new_map.epoch {
             let delta = MapDelta::between(old_map, new_map);
             self.map_deltas.push_and_trim(
-                (old_map.epoch.0, new_map.epoch.0),
+                old_map.epoch.0,
+                new_map.epoch.0,
                 delta,
                 new_map.to_bytes().len(),
             );
@@ -65,7 +66,8 @@ impl DeltaHistory {
         {
             let delta = Delta::between(&old_bytes, &new_bytes);
             self.config_deltas.push_and_trim(
-                (old_config.version.0, new_config.version.0),
+                old_config.version.0,
+                new_config.version.0,
                 delta,
                 new_bytes.len(),
             );
@@ -87,12 +89,7 @@ impl DeltaHistory {
 impl<T: Serialize> DeltaChain<T> {
     /// Appends a delta, and drops the oldest deltas until the count and size limits are met.
     /// `full_bytes` is the encoded size of the whole new map or config.
-    fn push_and_trim(
-        &mut self,
-        (from_version, to_version): (u64, u64),
-        delta: T,
-        full_bytes: usize,
-    ) {
+    fn push_and_trim(&mut self, from_version: u64, to_version: u64, delta: T, full_bytes: usize) {
         let Self(deltas) = self;
         if deltas
             .back()

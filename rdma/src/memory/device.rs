@@ -57,7 +57,9 @@ impl Pool {
         };
         let adopted_memory = AdoptedMemory::for_device_memory(
             self.page_pool().clone(),
-            (address, bytes, is_writable),
+            address,
+            bytes,
+            is_writable,
             dma_buf,
             owner,
         );

@@ -107,7 +107,9 @@ impl AdoptedMemory {
     /// `Buffer`.
     pub(super) fn for_device_memory(
         pool: Arc<PagePool>,
-        (address, bytes, is_writable): (u64, usize, bool),
+        address: u64,
+        bytes: usize,
+        is_writable: bool,
         dma_buf: DmaBuf,
         owner: Box<dyn Any + Send + Sync>,
     ) -> Arc<Self> {

@@ -165,7 +165,7 @@ impl<'a> Reactor<'a> {
                 if immediate.is_some() {
                     self.wait_for_receive_queue_space().await?;
                 }
-                self.execute_write((key, address, bytes), offset)?;
+                self.execute_write(key, address, bytes, offset)?;
                 if let Some(value) = immediate {
                     self.link
                         .queue_pair
@@ -201,7 +201,9 @@ impl<'a> Reactor<'a> {
     /// was granted access to that memory.
     fn execute_write(
         &mut self,
-        (key, address, bytes): (u64, u64, u32),
+        key: u64,
+        address: u64,
+        bytes: u32,
         source_offset: u64,
     ) -> Result<(), OperationError> {
         if bytes == 0 {

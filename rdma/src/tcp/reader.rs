@@ -134,7 +134,7 @@ impl<'a> Reader<'a> {
                 immediate,
             } => {
                 self.check_sequence_number(sequence)?;
-                self.execute_write(sequence, (key, address, bytes), immediate)
+                self.execute_write(sequence, key, address, bytes, immediate)
                     .await?;
                 self.mark_executed(sequence);
             }
@@ -237,7 +237,9 @@ impl<'a> Reader<'a> {
     async fn execute_write(
         &mut self,
         sequence: u64,
-        (key, address, bytes): (u64, u64, u32),
+        key: u64,
+        address: u64,
+        bytes: u32,
         immediate: Option<u32>,
     ) -> Result<(), StopReason> {
         let to_rejection = |error| StopReason::PeerRequestRejected(sequence, error);

@@ -50,8 +50,10 @@ fn opening_a_domain_without_an_rdma_device_fails() {
 
 /// Creates a queue pair in each domain, connects the two, and returns them.
 async fn connect_queue_pairs(
-    (local_domain, local_access): (&ForeignDomain, PeerAccess),
-    (peer_domain, peer_access): (&ForeignDomain, PeerAccess),
+    local_domain: &ForeignDomain,
+    local_access: PeerAccess,
+    peer_domain: &ForeignDomain,
+    peer_access: PeerAccess,
 ) -> (ForeignPair, ForeignPair) {
     let local_queue_pair = local_domain.create_queue_pair(local_access, None).unwrap();
     let peer_queue_pair = peer_domain
@@ -148,8 +150,10 @@ mod verbs {
             let server_domain = open_foreign_domain("server");
             let client_domain = open_foreign_domain("client");
             let (server_qp, client_qp) = connect_queue_pairs(
-                (&server_domain, PeerAccess::None),
-                (&client_domain, PeerAccess::ReadWrite),
+                &server_domain,
+                PeerAccess::None,
+                &client_domain,
+                PeerAccess::ReadWrite,
             )
             .await;
             for transfer_bytes in [1, 4096, 300_000] {
@@ -189,8 +193,10 @@ mod verbs {
             // Reverse the direction: the client writes into the server's memory, and signals
             // completion with immediate data.
             let (write_only_server_qp, client_qp) = connect_queue_pairs(
-                (&server_domain, PeerAccess::WriteOnly),
-                (&client_domain, PeerAccess::ReadWrite),
+                &server_domain,
+                PeerAccess::WriteOnly,
+                &client_domain,
+                PeerAccess::ReadWrite,
             )
             .await;
             let exposed_memory = write_only_server_qp
@@ -239,13 +245,17 @@ mod verbs {
             let data = pseudorandom_bytes(3, 4096);
             for case_index in 0..50 {
                 let (write_only_server_qp, client_qp) = connect_queue_pairs(
-                    (&server_domain, PeerAccess::WriteOnly),
-                    (&client_domain, PeerAccess::ReadWrite),
+                    &server_domain,
+                    PeerAccess::WriteOnly,
+                    &client_domain,
+                    PeerAccess::ReadWrite,
                 )
                 .await;
                 let (other_server_qp, _other_client_pair) = connect_queue_pairs(
-                    (&server_domain, PeerAccess::WriteOnly),
-                    (&client_domain, PeerAccess::ReadWrite),
+                    &server_domain,
+                    PeerAccess::WriteOnly,
+                    &client_domain,
+                    PeerAccess::ReadWrite,
                 )
                 .await;
                 let exposed_memory = write_only_server_qp
@@ -298,8 +308,10 @@ mod verbs {
             }
             // Write access does not imply read access, and `PeerAccess::None` allows neither.
             let (write_only_server_qp, client_qp) = connect_queue_pairs(
-                (&server_domain, PeerAccess::WriteOnly),
-                (&client_domain, PeerAccess::ReadWrite),
+                &server_domain,
+                PeerAccess::WriteOnly,
+                &client_domain,
+                PeerAccess::ReadWrite,
             )
             .await;
             let exposed_memory = write_only_server_qp
@@ -321,8 +333,10 @@ mod verbs {
             assert!(is_rejected, "{result:?}");
             drop(exposed_memory);
             let (server_qp, client_qp) = connect_queue_pairs(
-                (&server_domain, PeerAccess::None),
-                (&client_domain, PeerAccess::ReadWrite),
+                &server_domain,
+                PeerAccess::None,
+                &client_domain,
+                PeerAccess::ReadWrite,
             )
             .await;
             let exposed_memory = server_qp
@@ -351,8 +365,10 @@ mod verbs {
             let server_domain = open_foreign_domain("server");
             let client_domain = open_foreign_domain("client");
             let (server_qp, client_qp) = connect_queue_pairs(
-                (&server_domain, PeerAccess::None),
-                (&client_domain, PeerAccess::ReadWrite),
+                &server_domain,
+                PeerAccess::None,
+                &client_domain,
+                PeerAccess::ReadWrite,
             )
             .await;
             let exposed_memory = client_qp
@@ -394,8 +410,10 @@ mod verbs {
             assert!(server_qp.next_immediate().await.is_err() && server_qp.post_receive().is_err());
             // Each of the invalid calls below is rejected locally, before anything is posted.
             let (server_qp, client_qp) = connect_queue_pairs(
-                (&server_domain, PeerAccess::None),
-                (&client_domain, PeerAccess::ReadWrite),
+                &server_domain,
+                PeerAccess::None,
+                &client_domain,
+                PeerAccess::ReadWrite,
             )
             .await;
             assert!(matches!(
@@ -440,8 +458,10 @@ mod verbs {
             let server_domain = open_foreign_domain("server");
             let client_domain = open_foreign_domain("client");
             let (server_qp, client_qp) = connect_queue_pairs(
-                (&server_domain, PeerAccess::None),
-                (&client_domain, PeerAccess::ReadWrite),
+                &server_domain,
+                PeerAccess::None,
+                &client_domain,
+                PeerAccess::ReadWrite,
             )
             .await;
             let exposed_memory = client_qp

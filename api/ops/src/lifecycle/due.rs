@@ -125,7 +125,8 @@ impl LifecycleConfig {
     pub fn noncurrent_version_expiry(
         &self,
         object: &LifecycleObject<'_>,
-        (replaced_ms, newer_version_count): (u64, u32),
+        replaced_ms: u64,
+        newer_version_count: u32,
         day_length: Duration,
     ) -> Option<Expiry<'_>> {
         earliest_expiry(self.matching_rules(object).filter_map(|rule| {
@@ -442,7 +443,8 @@ mod tests {
             };
             let expiry = lifecycle.noncurrent_version_expiry(
                 &object,
-                (NOON_MS, newer_version_count),
+                NOON_MS,
+                newer_version_count,
                 DEFAULT_DAY_LENGTH,
             );
             assert_eq!(

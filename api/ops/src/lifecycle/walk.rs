@@ -39,7 +39,8 @@ impl ExpiryScan {
         &mut self,
         entry: VersionEntry,
         lifecycle: &LifecycleConfig,
-        (now_ms, day_length): (u64, Duration),
+        now_ms: u64,
+        day_length: Duration,
     ) -> [Option<ExpiredEntry>; 2] {
         let is_first_version_of_key = entry.is_latest || entry.key != self.current_key;
         let expired_delete_marker = if is_first_version_of_key {
@@ -78,7 +79,8 @@ impl ExpiryScan {
             let replaced_ms = replaced_ms.max(entry.modified_ms);
             let has_expired = is_due(lifecycle.noncurrent_version_expiry(
                 &object,
-                (replaced_ms, self.noncurrent_count),
+                replaced_ms,
+                self.noncurrent_count,
                 day_length,
             ));
             self.noncurrent_count += 1;
@@ -152,7 +154,7 @@ mod tests {
         let mut scan = ExpiryScan::default();
         let entries = parse_entries(versions_text).into_iter();
         let mut expired_entries: Vec<_> = entries
-            .flat_map(|entry| scan.process_entry(entry, &lifecycle, (now_ms, DAY_LENGTH)))
+            .flat_map(|entry| scan.process_entry(entry, &lifecycle, now_ms, DAY_LENGTH))
             .collect();
         expired_entries.push(scan.finish_key());
         let format_label = |(kind, entry): (&str, VersionEntry)| {

@@ -511,7 +511,8 @@ impl AccessRequest {
         };
         let ignores_public_acls = || PublicAccessBlock::from_settings(settings).ignore_public_acls;
         stored_acls::find_grant(
-            (bucket, settings),
+            bucket,
+            settings,
             self.object_attributes(),
             identity,
             action,

@@ -129,7 +129,7 @@ impl SessionContext {
             },
         };
         let (item_state, access) =
-            self.start_item((batch_access_request, batch_state), 0, &template_request);
+            self.start_item(batch_access_request, batch_state, 0, &template_request);
         let version_selector = VersionSelector::None;
         let headers = Headers::default();
         let access =

@@ -79,7 +79,8 @@ impl SessionContext {
     /// the reason why the item is rejected.
     fn start_item(
         &self,
-        (batch_access_request, batch_state): (&AccessRequest, &RequestState),
+        batch_access_request: &AccessRequest,
+        batch_state: &RequestState,
         item_index: usize,
         request: &Request,
     ) -> (RequestState, Result<AccessRequest, Rejection>) {

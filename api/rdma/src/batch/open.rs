@@ -37,7 +37,7 @@ impl SessionContext {
         let mut reads = Vec::new();
         for (item_index, item) in items.into_iter().enumerate() {
             let (item_state, read) =
-                self.prepare_open((batch_access_request, batch_state), item_index, item);
+                self.prepare_open(batch_access_request, batch_state, item_index, item);
             item_states.push(item_state);
             reads.push(read);
         }
@@ -76,7 +76,8 @@ impl SessionContext {
 
     fn prepare_open(
         &self,
-        (batch_access_request, batch_state): (&AccessRequest, &RequestState),
+        batch_access_request: &AccessRequest,
+        batch_state: &RequestState,
         item_index: usize,
         item: ReadItem,
     ) -> (RequestState, Result<BatchRead, Rejection>) {
@@ -87,7 +88,7 @@ impl SessionContext {
             operation: Operation::Head(Read::default()),
         };
         let (item_state, access_result) =
-            self.start_item((batch_access_request, batch_state), item_index, &request);
+            self.start_item(batch_access_request, batch_state, item_index, &request);
         let read = access_result.and_then(|access| {
             let key = &request.key;
             let version_selector = VersionSelector::None;

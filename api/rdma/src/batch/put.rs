@@ -58,7 +58,8 @@ impl SessionContext {
             let end = offset + item.content.size as usize;
             let body = bodies.slice(offset..end);
             put_futures.push(Box::pin(self.put_item(
-                (batch_access_request, batch_state),
+                batch_access_request,
+                batch_state,
                 item_index,
                 item,
                 body,
@@ -113,7 +114,8 @@ impl SessionContext {
 
     async fn put_item(
         &self,
-        (batch_access_request, batch_state): (&AccessRequest, &RequestState),
+        batch_access_request: &AccessRequest,
+        batch_state: &RequestState,
         item_index: usize,
         item: WriteItem,
         body: Option<Frozen>,
@@ -129,7 +131,7 @@ impl SessionContext {
             },
         };
         let (mut item_state, access_result) =
-            self.start_item((batch_access_request, batch_state), item_index, &request);
+            self.start_item(batch_access_request, batch_state, item_index, &request);
         (item_state.item_body, item_state.customer_key) = (body, batch_state.customer_key.clone());
         let result = match access_result {
             Ok(access) => {

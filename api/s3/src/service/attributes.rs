@@ -92,7 +92,8 @@ impl Operations {
                 self.list_object_parts(
                     &access_request,
                     &key,
-                    (&manifest, attributes.id),
+                    &manifest,
+                    attributes.id,
                     total_part_count,
                     parts_page_request,
                 )
@@ -127,7 +128,8 @@ impl Operations {
         &self,
         access_request: &AccessRequest,
         key: &ObjectKey,
-        (manifest, version_id): (&Manifest, VersionId),
+        manifest: &Manifest,
+        version_id: VersionId,
         total_part_count: u32,
         PartsPageRequest {
             part_number_marker: marker,

@@ -165,7 +165,8 @@ impl Operations {
             .map_err(to_s3_error)?;
         let init_result = acls::authorize_and_init_bucket(
             &*self.backend,
-            (&bucket_creator, &bucket_name),
+            &bucket_creator,
+            &bucket_name,
             ownership,
             &acl_request,
             &mut settings,

@@ -173,7 +173,7 @@ impl Operations {
                         request,
                         access_request,
                         destination_and_encryption,
-                        (client_memory, default_checksum_kinds),
+                        client_memory, default_checksum_kinds,
                     )
                     .await;
             }
@@ -225,7 +225,8 @@ impl Operations {
         request: &S3Request<T>,
         access_request: &AccessRequest,
         (mut destination, write_encryption): (WriteDestination, &WriteEncryption),
-        (client_memory, default_checksum_kinds): (DescriptorMemory, &[ChecksumKind]),
+        client_memory: DescriptorMemory,
+        default_checksum_kinds: &[ChecksumKind],
     ) -> S3Result<(PutResult, HeaderMap)> {
         check_empty_payload(request)?;
         if let WriteDestination::Object { headers, .. } = &mut destination {

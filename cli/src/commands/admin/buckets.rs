@@ -82,7 +82,8 @@ pub(crate) async fn create_bucket(
     let requester = Requester::new(&owner_credentials.access_key, &owner_credentials.secret_key);
     acls::authorize_and_init_bucket(
         gateway,
-        (&requester, name),
+        &requester,
+        name,
         None,
         &RequestedAcl::default(),
         &mut settings,

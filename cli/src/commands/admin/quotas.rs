@@ -267,7 +267,7 @@ fn format_usage_with_limit(usage_text: String, limit_text: Option<String>) -> St
     )
 }
 
-fn usage_json((subject_kind, subject_name): (&str, &str), usage: Usage, quota: Quota) -> Value {
+fn usage_json(subject_kind: &str, subject_name: &str, usage: Usage, quota: Quota) -> Value {
     json!({ subject_kind: subject_name, "objects": usage.objects, "bytes": usage.bytes, "quota_objects": quota.max_objects, "quota_bytes": quota.max_bytes })
 }
 
@@ -312,7 +312,8 @@ async fn print_quotas(
     {
         if is_selected(Some(&bucket.name), None) {
             json_rows.push(usage_json(
-                ("bucket", bucket.name.as_str()),
+                "bucket",
+                bucket.name.as_str(),
                 *bucket_usage,
                 *quota,
             ));
@@ -345,7 +346,7 @@ async fn print_quotas(
             .users
             .get(owner_id)
             .map_or(owner_id, |user| &user.display_name);
-        let mut user_json = usage_json(("user", user_name), owner_usage, quota);
+        let mut user_json = usage_json("user", user_name, owner_usage, quota);
         (user_json["owner"], user_json["buckets"]) =
             (json!(owner_id), json!(owned_bucket_reports.len()));
         user_json["quota_buckets"] = json!(quota.max_buckets);
@@ -403,7 +404,8 @@ pub(super) async fn show_usage(session: &Session, arguments: UsageArguments) -> 
         wait_for_usage_reports(&metadata, &config, arguments.bucket.as_ref()).await?;
     let report_to_json = |report: &BucketUsageReport| {
         let mut bucket_json = usage_json(
-            ("bucket", report.bucket.name.as_str()),
+            "bucket",
+            report.bucket.name.as_str(),
             report.usage,
             report.quota,
         );

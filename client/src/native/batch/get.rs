@@ -97,7 +97,8 @@ impl Client {
         &self,
         bucket: &str,
         item: &GetItem,
-        (mut buffer_bytes, max_bytes): (usize, usize),
+        mut buffer_bytes: usize,
+        max_bytes: usize,
     ) -> Result<Result<(Buffer, Got), u64>, Error> {
         let options = item.to_get_options();
         let mut size_lookups_left = SIZE_LOOKUPS_MAX;
@@ -398,7 +399,8 @@ impl BatchReader<'_> {
             let read_future = Box::pin(client.get_single_item(
                 bucket,
                 &items[index],
-                (guessed_bytes, guessed_bytes),
+                guessed_bytes,
+                guessed_bytes,
             ));
             (index, outage_latch.run_unless_tripped(read_future).await)
         };
@@ -410,11 +412,8 @@ impl BatchReader<'_> {
             if let Ok(Err(item_bytes)) = result
                 && item_bytes <= free_bytes as u64
             {
-                let read_future = client.get_single_item(
-                    bucket,
-                    &items[index],
-                    (item_bytes as usize, free_bytes),
-                );
+                let read_future =
+                    client.get_single_item(bucket, &items[index], item_bytes as usize, free_bytes);
                 result = outage_latch.run_unless_tripped(Box::pin(read_future)).await;
             }
             match result {

@@ -166,7 +166,7 @@ impl SessionPin {
             .to_owned();
         let key = request.key.clone();
         let (response, _) = client.send_simple_request(&link, request, false).await?;
-        Self::from_response(&client, link, (&bucket, key), response)
+        Self::from_response(&client, link, &bucket, key, response)
     }
 
     /// Opens a batch of objects with one request, and returns a result for each key. Returns `None`
@@ -215,7 +215,7 @@ impl SessionPin {
                     for (item_result, key) in item_results.into_iter().zip(&mut remaining_keys) {
                         results.push(item_result.result.map_err(AttemptFailure::from).and_then(
                             |response| {
-                                Self::from_response(&client, link.clone(), (&bucket, key), response)
+                                Self::from_response(&client, link.clone(), &bucket, key, response)
                             },
                         ));
                     }
@@ -234,7 +234,8 @@ impl SessionPin {
     fn from_response(
         client: &Client,
         link: Arc<Link>,
-        (bucket, key): (&str, String),
+        bucket: &str,
+        key: String,
         response: Response,
     ) -> Result<(Self, ObjectInfo), AttemptFailure> {
         let Response::Opened {

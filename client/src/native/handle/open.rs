@@ -47,14 +47,15 @@ impl Client {
         let binding_and_object =
             HandleBinding::open(self, (bucket, key), version_id, Conditions::default()).await?;
         Ok(self
-            .finish_opening((bucket, key), binding_and_object, options)
+            .finish_opening(bucket, key, binding_and_object, options)
             .await)
     }
 
     /// Creates the handle. If `options.one_sided` is set, also asks the gateway to load the object.
     async fn finish_opening(
         &self,
-        (bucket, key): (&str, &str),
+        bucket: &str,
+        key: &str,
         (binding, object): (HandleBinding, ObjectInfo),
         options: &OpenOptions,
     ) -> ObjectHandle {
@@ -138,7 +139,7 @@ impl Client {
                         Some(Ok((pin, object))) => {
                             let binding_and_object = (HandleBinding::Pinned(pin), object);
                             Ok(client
-                                .finish_opening((&bucket, &key), binding_and_object, &options)
+                                .finish_opening(&bucket, &key, binding_and_object, &options)
                                 .await)
                         }
                         Some(Err(failure)) if !failure.error.is_retryable() => Err(failure.error),

@@ -82,7 +82,8 @@ impl MockGatewayFixture {
         };
         let link = Link::start_after_login(
             client_connection.unwrap(),
-            (FrameSigner::new([1; 32]), FrameVerifier::new([2; 32])),
+            FrameSigner::new([1; 32]),
+            FrameVerifier::new([2; 32]),
             welcome,
             None,
             DigestKind::Blake3,

@@ -157,7 +157,8 @@ impl<'a> DailyScan<'a> {
                 expired_versions.extend(expiry_scan.process_entry(
                     entry,
                     &bucket_with_rules.lifecycle_config,
-                    (self.cluster_now_ms, self.scanner.day_length),
+                    self.cluster_now_ms,
+                    self.scanner.day_length,
                 ));
                 row_count += 1;
             }

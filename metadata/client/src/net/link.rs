@@ -313,7 +313,8 @@ impl Link {
             _ => Ok(Connection::start(
                 stream,
                 keys,
-                (id, incarnation),
+                id,
+                incarnation,
                 peer_hello.max_feature_level,
             )),
         }
@@ -355,7 +356,8 @@ impl Connection {
     fn start(
         stream: TcpStream,
         keys: ConnectionKeys,
-        (replica_id, incarnation): (u64, u128),
+        replica_id: u64,
+        incarnation: u128,
         max_feature_level: Level,
     ) -> Arc<Self> {
         let (outbox, frame_reader) = keys.split_stream(stream);

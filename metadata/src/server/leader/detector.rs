@@ -240,7 +240,8 @@ fn plan_isolated_nodes(
 pub(in crate::server) fn detect(
     map: &ClusterMap,
     heartbeats: &BTreeMap<NodeId, LastHeartbeat>,
-    (leadership_started_at, now): (Instant, Instant),
+    leadership_started_at: Instant,
+    now: Instant,
     timeouts: HeartbeatTimeouts,
 ) -> Vec<ClusterCommand> {
     plan_node_and_disk_changes(

@@ -561,7 +561,7 @@ fn apply_client_command(
             bucket,
             key,
             version_command_id,
-        } => pins::pin_version(txn, command_id, (*bucket, key), *version_command_id),
+        } => pins::pin_version(txn, command_id, *bucket, key, *version_command_id),
         IndexCommand::UnpinVersion {
             bucket,
             key,

@@ -25,7 +25,8 @@ const PINNED_LOG_INDEX: u64 = u64::MAX;
 pub(super) fn pin_version(
     txn: &mut ObjectGroupTxn<'_>,
     pin_id: CommandId,
-    (bucket_id, key): (BucketId, &ObjectKey),
+    bucket_id: BucketId,
+    key: &ObjectKey,
     manifest_version: CommandId,
 ) -> Result<IndexReply, TableError> {
     if let Err(rejection) = check_bucket_and_key(txn, (bucket_id, key))? {

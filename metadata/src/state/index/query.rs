@@ -79,7 +79,7 @@ fn bucket_id_of(query: &IndexQuery) -> Option<BucketId> {
 fn execute_query(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse, TableError> {
     Ok(match query {
         IndexQuery::Object { bucket, key, range } => {
-            IndexResponse::Object(query_object(table, (*bucket, key), *range)?)
+            IndexResponse::Object(query_object(table, *bucket, key, *range)?)
         }
         IndexQuery::Objects {
             bucket,
@@ -89,14 +89,14 @@ fn execute_query(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse,
             bucket,
             key,
             part_position,
-        } => IndexResponse::Object(query_object_part(table, (*bucket, key), *part_position)?),
+        } => IndexResponse::Object(query_object_part(table, *bucket, key, *part_position)?),
         IndexQuery::Segments {
             bucket,
             key,
             version_command_id,
             range,
         } => {
-            let manifest = find_manifest(table, (*bucket, key), *version_command_id, None)?;
+            let manifest = find_manifest(table, *bucket, key, *version_command_id, None)?;
             IndexResponse::Segments(
                 manifest
                     .map(|manifest| segments_in_range(table, &manifest, *range))
@@ -124,7 +124,8 @@ fn execute_query(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse,
             limit,
         } => IndexResponse::Parts(list_upload_parts(
             table,
-            (*bucket, key),
+            *bucket,
+            key,
             *upload,
             *after_part_number,
             *limit,
@@ -189,12 +190,8 @@ fn execute_query(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse,
             version_id,
             range,
         } => {
-            let manifest = find_manifest(
-                table,
-                (*bucket, key),
-                *version_command_id,
-                Some(*version_id),
-            )?;
+            let manifest =
+                find_manifest(table, *bucket, key, *version_command_id, Some(*version_id))?;
             IndexResponse::Segments(
                 manifest
                     .map(|manifest| segments_in_range(table, &manifest, *range))
@@ -217,12 +214,8 @@ fn execute_query(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse,
             after_part_number,
             limit,
         } => {
-            let manifest = find_manifest(
-                table,
-                (*bucket, key),
-                *version_command_id,
-                Some(*version_id),
-            )?;
+            let manifest =
+                find_manifest(table, *bucket, key, *version_command_id, Some(*version_id))?;
             let parts = manifest
                 .map(|manifest| list_object_parts(table, &manifest, *after_part_number, *limit))
                 .transpose()?;
@@ -271,7 +264,8 @@ fn execute_query(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse,
 
 fn query_object(
     table: &dyn Table,
-    (bucket_id, key): (BucketId, &ObjectKey),
+    bucket_id: BucketId,
+    key: &ObjectKey,
     range: Option<(u64, u64)>,
 ) -> Result<Option<ObjectView>, TableError> {
     let row = VersionRow::get(table, &keys::object(bucket_id, key.as_str()))?;
@@ -318,7 +312,8 @@ fn query_objects(
 /// parts from 1, regardless of the numbers under which they were uploaded.
 fn query_object_part(
     table: &dyn Table,
-    (bucket_id, key): (BucketId, &ObjectKey),
+    bucket_id: BucketId,
+    key: &ObjectKey,
     part_position: u32,
 ) -> Result<Option<ObjectView>, TableError> {
     let row = VersionRow::get(table, &keys::object(bucket_id, key.as_str()))?;
@@ -403,7 +398,8 @@ fn build_part_view(
 /// overwritten or deleted version that has not been freed yet.
 fn find_manifest(
     table: &dyn Table,
-    (bucket_id, key): (BucketId, &ObjectKey),
+    bucket_id: BucketId,
+    key: &ObjectKey,
     manifest_version: CommandId,
     version_id: Option<VersionId>,
 ) -> Result<Option<Manifest>, TableError> {
@@ -651,7 +647,8 @@ fn decode_upload_view(upload_row_key: &[u8], encoded_row: &[u8]) -> Result<Uploa
 
 fn list_upload_parts(
     table: &dyn Table,
-    (bucket_id, key): (BucketId, &ObjectKey),
+    bucket_id: BucketId,
+    key: &ObjectKey,
     upload_id: UploadId,
     after_part_number: u32,
     limit: u32,

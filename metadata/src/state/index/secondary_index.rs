@@ -226,8 +226,7 @@ fn scan_index_page(
     let mut per_selector_limit =
         (2 * limit / selectors.len().max(1)).clamp(ENTRIES_PER_SELECTOR_MIN.min(limit), limit);
     loop {
-        let mut page =
-            scan_selectors(table, &selectors, (start_after, end_id), per_selector_limit)?;
+        let mut page = scan_selectors(table, &selectors, start_after, end_id, per_selector_limit)?;
         // If most selectors have no entries, the few that do reach their limit before the page is
         // full. Retry with a higher limit per selector.
         if page.up_to.is_some() && page.items.len() < limit / 2 && per_selector_limit < limit {
@@ -252,7 +251,8 @@ fn scan_index_page(
 fn scan_selectors(
     table: &dyn Table,
     selectors: &[StripeSelector],
-    (start_after, end_id): (Option<StripeId>, Option<StripeId>),
+    start_after: Option<StripeId>,
+    end_id: Option<StripeId>,
     per_selector_limit: usize,
 ) -> Result<StripePage<(StripeId, StripeSelector)>, TableError> {
     let mut entries: Vec<(StripeId, StripeSelector)> = Vec::new();

@@ -84,7 +84,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             };
             for attempts_left in (0..SCAN_ATTEMPTS_MAX).rev() {
                 outcome =
-                    self.backfill_segment((gap, rebuild_generation), header, attempts_left == 0)?;
+                    self.backfill_segment(gap, rebuild_generation, header, attempts_left == 0)?;
                 if !outcome.has_unreadable_blocks {
                     break;
                 }
@@ -121,7 +121,8 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
     /// last attempt, the segment stays in the gap, so that it is scanned again.
     fn backfill_segment(
         &mut self,
-        (gap, rebuild_generation): (UnindexedRange, u64),
+        gap: UnindexedRange,
+        rebuild_generation: u64,
         header: &SegmentHeader,
         is_last_attempt: bool,
     ) -> Result<SegmentScanOutcome, ShardError> {

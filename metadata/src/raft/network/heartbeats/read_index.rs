@@ -59,7 +59,7 @@ impl GroupLiveness {
         let Some(peer_links) = peer_links else {
             return false;
         };
-        let majority_probe = self.probe_majority(vote, (metrics.id, membership), &peer_links);
+        let majority_probe = self.probe_majority(vote, metrics.id, membership, &peer_links);
         let is_confirmed = timeout(self.heartbeat_interval, majority_probe)
             .await
             .unwrap_or(false);
@@ -81,7 +81,8 @@ impl GroupLiveness {
     async fn probe_majority(
         &self,
         vote: Vote,
-        (own_id, membership): (u64, &Membership<u64, Replica>),
+        own_id: u64,
+        membership: &Membership<u64, Replica>,
         peer_links: &PeerLinkList,
     ) -> bool {
         let last_quorum = self.last_read_index_quorum.lock().clone();
