@@ -27,6 +27,11 @@ const DATA_SET_MIB: usize = 256;
 const DISK_THREADS: usize = 16;
 const MEASUREMENT_DURATION: Duration = Duration::from_millis(200);
 
+const WRITE_NAME: &str = "1 MiB written and flushed, 16 at once";
+const READ_NAME: &str = "1 MiB read directly, 16 at once";
+const COPY_NAME: &str = "1 MiB copied";
+const CRC_NAME: &str = "CRC-64 of 1 MiB";
+
 /// Options of `tenfour bench floors`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct FloorsArguments {
@@ -44,6 +49,33 @@ struct OperationCost {
     name: &'static str,
     elapsed_us: f64,
     cpu_us: f64,
+}
+
+/// The least CPU time that the servers need for a MiB, in microseconds. A copy stands for each
+/// transfer, as over `shm`, and encoding with its CRCs counts as one CRC.
+#[derive(Clone, Copy, Serialize)]
+pub(crate) struct RequestFloors {
+    /// Copy + CRC + 1.4 × (copy + CRC + write).
+    pub(crate) put_us_per_mib: f64,
+    /// Read + 2 × copy + CRC, for data that is not cached.
+    pub(crate) get_us_per_mib: f64,
+}
+
+impl RequestFloors {
+    pub(crate) fn measure(dir: &Path) -> io::Result<Self> {
+        let mut costs = measure_disk(dir)?;
+        costs.extend(measure_memory()?);
+        let [copy, crc, write, read] = [COPY_NAME, CRC_NAME, WRITE_NAME, READ_NAME].map(|name| {
+            costs
+                .iter()
+                .find(|cost| cost.name == name)
+                .map_or(f64::NAN, |cost| cost.cpu_us)
+        });
+        Ok(Self {
+            put_us_per_mib: copy + crc + 1.4 * (copy + crc + write),
+            get_us_per_mib: read + 2.0 * copy + crc,
+        })
+    }
 }
 
 pub fn run(arguments: &FloorsArguments) -> Result<()> {
@@ -213,10 +245,8 @@ fn measure_disk(dir: &Path) -> io::Result<Vec<OperationCost>> {
     with_aligned_buffer(|buffer| {
         let block = &mut buffer[..BLOCK_BYTES];
         Ok(vec![
-            measure_mean_cost("1 MiB written and flushed, 16 at once", || {
-                transfer_file_in_parallel(write_and_flush)
-            })?,
-            measure_mean_cost("1 MiB read directly, 16 at once", || {
+            measure_mean_cost(WRITE_NAME, || transfer_file_in_parallel(write_and_flush))?,
+            measure_mean_cost(READ_NAME, || {
                 transfer_file_in_parallel(|buffer, offset| file.read_exact_at(buffer, offset))
             })?,
             measure_repeatedly("4 KiB read directly", |count| {
@@ -239,10 +269,10 @@ fn measure_memory() -> io::Result<Vec<OperationCost>> {
         })
     };
     Ok(vec![
-        measure_on_chunks("1 MiB copied", &mut |chunk| {
+        measure_on_chunks(COPY_NAME, &mut |chunk| {
             black_box(&mut copy_destination).copy_from_slice(chunk);
         })?,
-        measure_on_chunks("CRC-64 of 1 MiB", &mut |chunk| {
+        measure_on_chunks(CRC_NAME, &mut |chunk| {
             black_box(crc64(chunk));
         })?,
         measure_on_chunks("MD5 of 1 MiB", &mut |chunk| {

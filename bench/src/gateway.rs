@@ -20,7 +20,7 @@ pub struct GatewayArguments {
     /// endpoints and credentials, and measures its processes. Without this option, pass --endpoint,
     /// --access-key and --secret-key. For S3 over RDMA, also pass --at.
     #[arg(long, value_name = "DIR", conflicts_with_all = ["at", "endpoint", "pids"])]
-    data: Option<PathBuf>,
+    pub(super) data: Option<PathBuf>,
     /// The gateway's endpoints for S3 over RDMA: shm:PATH, tcp:ADDRESS:PORT, verbs:ADDRESS:PORT.
     #[arg(long, value_name = "ENDPOINTS", value_delimiter = ',')]
     at: Vec<Endpoint>,

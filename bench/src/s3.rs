@@ -45,6 +45,13 @@ pub struct S3Arguments {
     /// repeatedly for --seconds.
     #[arg(long, value_name = "SIZE")]
     set: Option<ByteSize>,
+    /// With --set: read the data set this many times and report each pass, instead of reading it for
+    /// --seconds.
+    #[arg(long, value_name = "COUNT", requires = "set", value_parser = clap::value_parser!(u8).range(1..))]
+    passes: Option<u8>,
+    /// With --passes: store nothing, and read the data set that an earlier run with the same sizes stored.
+    #[arg(long, requires = "passes")]
+    read_only: bool,
     /// With --set: drop the files under this directory from the page cache before the first (cold)
     /// read.
     #[arg(long, value_name = "DIR", requires = "set")]
@@ -78,6 +85,8 @@ struct MeasurementResult {
     stage_usage: Vec<StageUsage>,
     /// Whether this measurement is the first read of each object. Only `--set` makes such a pass.
     is_cold: bool,
+    /// The number of the pass over the data set, counted from 1.
+    pass: Option<u8>,
     /// Increase of the gateways' counters.
     counter_increases: Counters,
     /// Number of context switches during the measurement, by role. This process has the role
@@ -110,6 +119,15 @@ pub async fn run(arguments: S3Arguments) -> Result<()> {
                         (Operation::Get, duration.into()),
                     ],
                 ),
+                Some(data_set_size) if let Some(pass_count) = arguments.passes => {
+                    let put =
+                        (!arguments.read_only).then_some((Operation::Put, RunLength::OnePass));
+                    let gets = (0..pass_count).map(|_| (Operation::Get, RunLength::OnePass));
+                    (
+                        objects.limited_to(data_set_size),
+                        put.into_iter().chain(gets).collect(),
+                    )
+                }
                 Some(data_set_size) => (
                     objects.limited_to(data_set_size),
                     vec![
@@ -119,9 +137,12 @@ pub async fn run(arguments: S3Arguments) -> Result<()> {
                     ],
                 ),
             };
+            let mut pass = 0;
             for (operation, run_length) in planned_measurements {
-                let is_cold =
+                let is_pass =
                     operation == Operation::Get && matches!(run_length, RunLength::OnePass);
+                pass += u8::from(is_pass);
+                let is_cold = is_pass && pass == 1;
                 if let Some(dir) = arguments.evict.as_deref().filter(|_| is_cold) {
                     evict_from_page_cache(dir).with_context(|| {
                         format!(
@@ -147,7 +168,7 @@ pub async fn run(arguments: S3Arguments) -> Result<()> {
                     &counters_before,
                     &counters_after,
                 );
-                if is_cold {
+                if is_cold && arguments.passes.is_none() {
                     let (warm_up_measurement, _) =
                         run_load(operation, &objects, clients, run_length, &processes).await?;
                     measurement.failure_count += warm_up_measurement.failure_count;
@@ -168,6 +189,7 @@ pub async fn run(arguments: S3Arguments) -> Result<()> {
                     measurement,
                     stage_usage,
                     is_cold,
+                    pass: is_pass.then_some(pass),
                     counter_increases,
                     context_switches: context_switches_by_role,
                 });
@@ -242,8 +264,12 @@ async fn read_counters(arguments: &S3Arguments) -> Result<Counters> {
 
 impl MeasurementResult {
     fn label(&self) -> String {
-        let suffix = if self.is_cold { " cold" } else { "" };
-        format!("{}{suffix}", self.operation.name())
+        let name = self.operation.name();
+        match self.pass {
+            None => name.to_owned(),
+            Some(1) => format!("{name} cold"),
+            Some(pass) => format!("{name} pass {pass}"),
+        }
     }
     /// Sums the increases of the gateway counters whose names end in one of `suffixes`.
     fn sum_counter_increases(&self, suffixes: &[&str]) -> u64 {
@@ -434,6 +460,7 @@ fn to_json(result: &MeasurementResult) -> Value {
         "client_cpu_seconds": result.measurement.client_cpu_seconds,
         "context_switches_by_role": result.context_switches,
         "cold": result.is_cold,
+    "pass": result.pass,
         "node_requests_per_operation": result.node_requests_per_operation(),
         "metadata_requests_per_operation": result.metadata_requests_per_operation(),
         "cached_percent": result.cache_hit_percent(),

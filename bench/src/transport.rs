@@ -43,6 +43,13 @@ impl Transport {
         }
     }
 
+    pub(super) fn with_fast_etags(mut self) -> Self {
+        if let TransportClient::Native(client, _) = &mut self.client {
+            *client = client.with_fast_etags();
+        }
+        self
+    }
+
     /// Connects with the SDK. The SDK's pool of RDMA-registered memory is made large enough for
     /// `worker_count` buffers of `buffer_bytes` each.
     pub(super) async fn connect_native(

@@ -180,7 +180,7 @@ fn run_command(command: Command, matches: &ArgMatches) -> Result<()> {
             process::run_on_new_runtime(core_count, process::meta::run(arguments))
         }
         // Run the async runtime on half of the cores, and leave the rest to the storage threads.
-        // Each disk has at least three storage threads.
+        // Each disk has five storage threads.
         Command::Node(arguments) => {
             process::run_on_new_runtime(core_count / 2, process::node::run(arguments))
         }

@@ -1,11 +1,12 @@
 //! `tenfour admin verify`: makes the nodes read and verify every shard of every stripe, while the
 //! cluster keeps serving.
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use tenfour_gateway::Gateway;
 use tenfour_metadata_client::Metadata;
+use tenfour_metadata_client::api::IndexQuery;
 use tenfour_metadata_client::api::index::{STRIPE_STATES_MAX, StripeState};
-use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
+use tenfour_metadata_client::api::queries;
 use tenfour_placement::{ClusterMap, NodeState};
 use tenfour_report::stripes::fetch_stripe_page;
 use tenfour_types::{ShardIndex, StripeRow};
@@ -128,16 +129,12 @@ async fn refresh_rows(
             let response = metadata
                 .query(
                     meta_group_id,
-                    IndexQuery::StripeStates {
+                    queries::StripeStates {
                         stripes: stripe_ids,
                     },
                 )
                 .await?;
-            let IndexResponse::StripeStates(states) = response.response else {
-                bail!(
-                    "unexpected response type from metadata group {meta_group_id} to a query for stripe states"
-                )
-            };
+            let states = response.response;
             for ((row, intact_count), state) in batch.iter().zip(states) {
                 match state {
                     StripeState::Referenced {

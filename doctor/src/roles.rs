@@ -225,7 +225,7 @@ impl ProcessRequirements for NodeFile {
         } else {
             self.client_memory_bytes() as u64
         };
-        let memory_bytes = self.staging.0
+        let memory_bytes = self.staging_size().0
             + repair_config.memory_bytes_for_disks(self.disks.len()) as u64
             + client_memory_bytes
             + self.client_token_memory.0;

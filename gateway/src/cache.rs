@@ -10,8 +10,10 @@
 //! [`PagedExtent`]). A page's checksums are verified just before it is sent, so the send finds the
 //! data still in the CPU cache.
 //!
-//! Two mechanisms make the cache scan-resistant. The [`AdmissionFilter`] admits a range only on its
-//! second read. The `quick_cache` crate evicts entries that have had no hits first.
+//! Admission costs a copy, so it must pay off. The [`AdmissionFilter`] admits a range on its second
+//! read. Once the cache is full, it also requires that the range would still have been cached since
+//! its previous read. A data set that exceeds the cache therefore leaves one part cached, instead of
+//! passing through it on every epoch. The `quick_cache` crate evicts entries without hits first.
 //!
 //! The cache does not use RDMA-registered memory, so that it never competes with requests for
 //! buffers. Cached data is copied once on its way to the client, as in any other read.
@@ -20,8 +22,9 @@
 //!
 //! - The total size of all entries exceeds the capacity by at most one entry per thread. The total
 //!   includes evicted entries that are still being sent.
-//! - Data is served only if it matches the checksum computed on admission.
+//! - Data is served only if it matches the checksums of the verified data that it was copied from.
 
+use crate::memory::buffer_pool::{BufferPool, PooledBuffer};
 use bytes::Bytes;
 use quick_cache::sync::Cache as Table;
 use quick_cache::{OptionsBuilder, Weighter};
@@ -29,7 +32,7 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use tenfour_erasure::{crc64, crc64_combine, crc64_of_blocks, verify_blocks};
+use tenfour_erasure::{crc64, crc64_combine, verify_blocks};
 use tenfour_ops::counters::{GatewayCounters, increment};
 use tenfour_types::limits::CRC_BLOCK_BYTES;
 use tenfour_types::{Digest, StripeId};
@@ -48,6 +51,14 @@ const IN_FLIGHT_RESERVE_DIVISOR: usize = 16;
 /// [`FILTER_ENTRIES_MIN`] ranges.
 const BYTES_PER_FILTER_ENTRY: usize = 64 << 10;
 const FILTER_ENTRIES_MIN: usize = 1 << 16;
+
+/// The filter's clock ticks this many times while as many bytes are read as the cache holds.
+const TICKS_PER_CAPACITY: u64 = 16;
+/// A filter entry holds the clock in its lowest bits, and a hash of the range in the others.
+const CLOCK_MASK: u32 = (1 << 10) - 1;
+/// A full cache admits one in this many ranges whose reads are too far apart, so that it gets rid of
+/// data that nobody reads any more.
+const TURNOVER_DIVISOR: u64 = 32;
 
 /// This hasher has no random seed. Clients still cannot cause hash collisions, because they cannot
 /// choose stripe ids.
@@ -103,6 +114,10 @@ pub(crate) struct ReadCache {
     /// exceed `capacity_bytes`, because a new entry's size is added before the capacity is checked.
     used_bytes: Arc<AtomicU64>,
     capacity_bytes: u64,
+    /// Total bytes of all hits and misses.
+    read_bytes: AtomicU64,
+    /// Evicted pages are used again, because faulting in new memory costs more than the copy.
+    page_buffers: BufferPool,
 }
 
 #[derive(Clone)]
@@ -117,8 +132,13 @@ struct ByteWeighter;
 
 impl Weighter<StripeRange, CacheEntry> for ByteWeighter {
     fn weight(&self, _: &StripeRange, entry: &CacheEntry) -> u64 {
-        (entry.bytes.len() + ENTRY_OVERHEAD_BYTES) as u64
+        entry_bytes(entry.bytes.len())
     }
+}
+
+/// Returns the memory that an entry for `len` bytes takes.
+fn entry_bytes(len: usize) -> u64 {
+    (BufferPool::capacity_for(PAGE_BYTES, len) + ENTRY_OVERHEAD_BYTES) as u64
 }
 
 impl ReadCache {
@@ -154,6 +174,8 @@ impl ReadCache {
             counters,
             used_bytes: Arc::default(),
             capacity_bytes: capacity_bytes as u64,
+            read_bytes: AtomicU64::new(0),
+            page_buffers: BufferPool::new(PAGE_BYTES),
         }
     }
 
@@ -230,6 +252,8 @@ impl ReadCache {
                 ..(requested_range.end - cached_range.start) as usize;
             if entry.is_intact(&relative_range) {
                 increment(&self.counters.cache_hits);
+                self.read_bytes
+                    .fetch_add(relative_range.len() as u64, Ordering::Relaxed);
                 self.counters
                     .cache_hit_bytes
                     .fetch_add(relative_range.len() as u64, Ordering::Relaxed);
@@ -255,7 +279,10 @@ impl ReadCache {
         // The `contains_key` check avoids most duplicate copies when several requests read the same
         // range at once.
         if len > PAGE_BYTES
-            || !self.admission_filter.check_and_insert(&range)
+            || !self.should_admit(
+                &range,
+                table.weight() + entry_bytes(len) <= table.capacity(),
+            )
             || table.contains_key(&range)
         {
             return;
@@ -264,41 +291,72 @@ impl ReadCache {
             return;
         };
         table.insert(range, entry);
+        // This is already the second read, so the entry ranks above those without hits.
+        table.get(&range);
         self.counters
             .cache_bytes
             .store(table.weight(), Ordering::Relaxed);
     }
 
-    /// Copies the concatenation of `slices` into a new entry, and verifies the copy. Returns `None`
-    /// if the cache is full or the copy's checksum does not match.
+    /// Records a miss, and returns whether the range should be cached.
+    fn should_admit(&self, range: &StripeRange, has_room: bool) -> bool {
+        let read_bytes = self
+            .read_bytes
+            .fetch_add(u64::from(range.end - range.start), Ordering::Relaxed);
+        let clock = read_bytes / (self.capacity_bytes / TICKS_PER_CAPACITY).max(1);
+        self.admission_filter
+            .record_read(range, clock as u32)
+            .is_some_and(|elapsed_ticks| {
+                has_room
+                    || u64::from(elapsed_ticks) < TICKS_PER_CAPACITY
+                    || rand::random::<u64>().is_multiple_of(TURNOVER_DIVISOR)
+            })
+    }
+
+    /// Copies the concatenation of `slices` into a new entry. Returns `None` if the cache is full, or
+    /// if they are not `len` bytes long.
     fn copy_to_entry(&self, len: usize, slices: &[impl AsRef<[u8]>]) -> Option<CacheEntry> {
-        let charged_bytes = (len + ENTRY_OVERHEAD_BYTES) as u64;
+        let charged_bytes = entry_bytes(len);
         let charge = MemoryCharge {
             used_bytes: self.used_bytes.clone(),
             charged_bytes,
         };
         let previous_used_bytes = self.used_bytes.fetch_add(charged_bytes, Ordering::Relaxed);
-        if previous_used_bytes + charged_bytes > self.capacity_bytes {
+        if previous_used_bytes + charged_bytes > self.capacity_bytes
+            || slices
+                .iter()
+                .map(|slice| slice.as_ref().len())
+                .sum::<usize>()
+                != len
+        {
             return None;
         }
-        let mut buffer = Vec::with_capacity(len);
-        let slices = slices.iter().map(AsRef::as_ref);
-        slices
-            .clone()
-            .for_each(|slice| buffer.extend_from_slice(slice));
-        let block_checksums: Arc<[u64]> = buffer.chunks(CRC_BLOCK_BYTES).map(crc64).collect();
-        let source_crc = slices.fold(0, |crc, slice| {
-            crc64_combine(crc, crc64(slice), slice.len() as u64)
-        });
-        let is_verified =
-            buffer.len() == len && crc64_of_blocks(&block_checksums, len) == Some(source_crc);
+        let mut buffer = self.page_buffers.take(len);
+        let mut block_checksums = Vec::with_capacity(len.div_ceil(CRC_BLOCK_BYTES));
+        for mut slice in slices.iter().map(AsRef::as_ref) {
+            // Checksum each block of the source while the copy has it in the CPU cache.
+            while !slice.is_empty() {
+                let offset_in_block = buffer.filled().len() % CRC_BLOCK_BYTES;
+                let (chunk, rest) =
+                    slice.split_at(slice.len().min(CRC_BLOCK_BYTES - offset_in_block));
+                buffer.unfilled_space(chunk.len()).copy_from_slice(chunk);
+                buffer.mark_filled(chunk.len());
+                match block_checksums.last_mut() {
+                    Some(crc) if offset_in_block > 0 => {
+                        *crc = crc64_combine(*crc, crc64(chunk), chunk.len() as u64);
+                    }
+                    _ => block_checksums.push(crc64(chunk)),
+                }
+                slice = rest;
+            }
+        }
         let bytes = Bytes::from_owner(TrackedBuffer {
             bytes: buffer,
             _charge: charge,
         });
-        is_verified.then(|| CacheEntry {
+        Some(CacheEntry {
             bytes,
-            block_checksums,
+            block_checksums: block_checksums.into(),
         })
     }
 }
@@ -320,13 +378,13 @@ impl CacheEntry {
 
 /// An entry's buffer, which counts against the capacity until its last reference is dropped.
 struct TrackedBuffer {
-    bytes: Vec<u8>,
+    bytes: PooledBuffer,
     _charge: MemoryCharge,
 }
 
 impl AsRef<[u8]> for TrackedBuffer {
     fn as_ref(&self) -> &[u8] {
-        &self.bytes
+        self.bytes.filled()
     }
 }
 
@@ -352,7 +410,7 @@ impl Drop for MemoryCharge {
 /// that pattern.
 struct AdmissionFilter {
     hasher: RangeHasher,
-    /// Each slot holds the 32-bit hash tags of two ranges.
+    /// Each slot holds the entries of two ranges.
     slots: Box<[AtomicU64]>,
 }
 
@@ -366,20 +424,20 @@ impl AdmissionFilter {
         }
     }
 
-    /// Records a read of `range`, and returns whether it had been read recently.
-    fn check_and_insert(&self, range: &StripeRange) -> bool {
+    /// Records a read of `range` at `clock`. If it had been read recently, returns the ticks since.
+    fn record_read(&self, range: &StripeRange, clock: u32) -> Option<u32> {
         let hash = self.hasher.hash_one(range);
-        let tag = (hash >> 32) as u32;
-        let slot_index = hash as usize % self.slots.len().max(1);
-        self.slots.get(slot_index).is_some_and(|slot| {
-            // A concurrent update may be lost, which only delays an admission.
-            let tags = slot.load(Ordering::Relaxed);
-            let was_read_recently = [tags as u32, (tags >> 32) as u32].contains(&tag);
-            if !was_read_recently {
-                slot.store(tags << 32 | u64::from(tag), Ordering::Relaxed);
-            }
-            was_read_recently
-        })
+        let entry = (hash >> 32) as u32 & !CLOCK_MASK | clock & CLOCK_MASK;
+        let slot = self.slots.get(hash as usize % self.slots.len().max(1))?;
+        // A concurrent update may be lost, which only delays an admission.
+        let entries = slot.load(Ordering::Relaxed);
+        let newer = entries as u32;
+        let older = (entries >> 32) as u32;
+        let is_same_range = |other: &u32| (other ^ entry) & !CLOCK_MASK == 0;
+        let kept = if is_same_range(&newer) { older } else { newer };
+        slot.store(u64::from(kept) << 32 | u64::from(entry), Ordering::Relaxed);
+        let previous = [newer, older].into_iter().find(is_same_range)?;
+        Some(entry.wrapping_sub(previous) & CLOCK_MASK)
     }
 }
 
@@ -443,12 +501,17 @@ mod tests {
             counter: 3,
         };
         let record_read_at = |start| {
-            admission_filter.check_and_insert(&StripeRange {
-                stripe_id,
-                parity_digest: Digest([0; _]),
-                start,
-                end: 9,
-            })
+            admission_filter
+                .record_read(
+                    &StripeRange {
+                        stripe_id,
+                        parity_digest: Digest([0; _]),
+                        start,
+                        end: 9,
+                    },
+                    0,
+                )
+                .is_some()
         };
         assert_eq!(
             [0, 1, 0, 1, 2, 0].map(record_read_at),
@@ -662,5 +725,37 @@ mod tests {
             let hits = [(); 3].map(|()| read_through(&cache, stripe_counter, PAGE_BYTES));
             assert_eq!(hits, [false, false, true], "object {stripe_counter}");
         }
+    }
+
+    #[test]
+    fn data_set_larger_than_the_cache_stays_partly_cached() {
+        let cache = ReadCache::new(32 * PAGE_BYTES, Arc::default());
+        let count_hits = || {
+            (0..96)
+                .filter(|stripe| read_through(&cache, *stripe, PAGE_BYTES))
+                .count()
+        };
+        let hits_by_pass = [(); 4].map(|()| count_hits());
+        assert_eq!(hits_by_pass[..2], [0, 0]);
+        assert!(
+            hits_by_pass[2..].iter().all(|hits| *hits >= 15),
+            "{hits_by_pass:?}"
+        );
+    }
+
+    #[test]
+    fn new_data_set_replaces_one_that_is_no_longer_read() {
+        let cache = ReadCache::new(32 * PAGE_BYTES, Arc::default());
+        let count_hits = |first| {
+            (first..first + 24)
+                .filter(|stripe| read_through(&cache, *stripe, PAGE_BYTES))
+                .count()
+        };
+        let hits_by_pass = [0, 0, 0, 100, 100, 100, 100].map(count_hits);
+        assert_eq!(hits_by_pass[2], 24);
+        assert!(
+            hits_by_pass[5] >= 12 && hits_by_pass[6] >= 20,
+            "{hits_by_pass:?}"
+        );
     }
 }

@@ -435,11 +435,7 @@ impl PendingCommand {
         };
         // Use the highest possible configuration version, so that the no-op is never rejected as
         // stale.
-        let envelope = Envelope {
-            id: command_id,
-            config_version: ConfigVersion(u64::MAX),
-            command: no_op_command,
-        };
+        let envelope = Envelope::internal(command_id, no_op_command);
         loop {
             sleep(RESOLVE_RETRY_INTERVAL.scaled()).await;
             let lease = self.gateway.state.lease.load_full();

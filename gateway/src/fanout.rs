@@ -153,6 +153,7 @@ pub(crate) async fn write_stripe_shards(
         gateway_state,
         encoded_stripe.id(),
         encoded_stripe.shape(),
+        encoded_stripe.record_bytes(),
         deadline,
     )
     .await;
@@ -711,7 +712,7 @@ async fn acquire_slot_and_buffer(
         let credit = gateway_state
             .nodes
             .credit_pool()
-            .acquire_all(&[node])
+            .acquire_all(&[node], record_bytes)
             .await
             .ok()?
             .pop()?;

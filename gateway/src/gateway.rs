@@ -24,6 +24,8 @@ use std::time::Duration;
 use tenfour_erasure::Codec;
 use tenfour_kms::service::ServiceConfigError;
 use tenfour_kms::{KeyManager, KeysConfig};
+use tenfour_metadata_client::api::links::Reporter;
+use tenfour_metadata_client::jobs;
 use tenfour_metadata_client::{Lease, Metadata, MetadataClientOptions, MetadataError};
 use tenfour_ops::NotReady;
 use tenfour_ops::counters::GatewayCounters;
@@ -269,6 +271,10 @@ impl Gateway {
             .wait_for_connections(INITIAL_CONNECT_TIMEOUT.scaled())
             .await;
         let gateway_state = Arc::new(GatewayState {
+            _job_report_task: jobs::start_reporting(
+                &metadata,
+                Reporter::Gateway(config.name.clone()),
+            ),
             name: config.name,
             cluster_id: config.cluster,
             cluster_key: config.cluster_key,

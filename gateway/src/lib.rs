@@ -35,8 +35,5 @@ pub use gateway::{
     CACHE_BYTES_DEFAULT, Gateway, GatewayConfig, POOL_BYTES_DEFAULT, POOL_BYTES_MIN, StartError,
 };
 pub use get::ObjectReader;
-pub use jobs::backup::{BackupError, BackupScheduler};
-pub use jobs::delivery::EventDeliveryHandle;
-pub use jobs::lifecycle::LifecycleTask;
-pub use jobs::repack::RepackTask;
-pub use jobs::restripe::{RestripePassResult, RestripeTask};
+pub use jobs::backup::BackupError;
+pub use jobs::restripe::RestripePassResult;

@@ -33,6 +33,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tenfour_encryption::PACKAGE_PLAINTEXT_BYTES;
 use tenfour_rdma::{Buffer, Frozen, Pool};
+use tenfour_types::limits::SHARD_BYTES_MAX;
 use tenfour_types::record::RECORD_BYTES_MAX;
 use tokio::time::{sleep, timeout};
 use turns::FairLock;
@@ -68,6 +69,8 @@ pub(crate) struct MemoryAllocator {
     pub(crate) encrypt_buffers: BufferPool,
     /// Buffers for [`DECRYPT_BATCH_PACKAGES`] decrypted packages each.
     pub(crate) decrypt_buffers: BufferPool,
+    /// Buffers for one reconstructed shard each.
+    pub(crate) rebuild_buffers: BufferPool,
 }
 
 #[derive(Default)]
@@ -105,6 +108,7 @@ impl MemoryAllocator {
             spares,
             encrypt_buffers,
             decrypt_buffers,
+            rebuild_buffers: BufferPool::new(SHARD_BYTES_MAX),
         }
     }
 

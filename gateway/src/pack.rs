@@ -19,6 +19,8 @@
 mod batch_timer;
 mod layout;
 
+pub(crate) use layout::SMALL_BYTES_MAX;
+
 use crate::failpoints;
 use crate::fanout::{FanoutError, REWRITES_MAX, write_shape, write_stripe_shards};
 use crate::shared::GatewayState;
@@ -40,12 +42,16 @@ use tenfour_ops::transfer::WriteError;
 use tenfour_ops::transport::TransportSet;
 use tenfour_rdma::Buffer;
 use tenfour_types::limits::DATA_SHARDS;
+use tenfour_types::limits::SHARD_BYTES_MAX;
 use tenfour_types::{Extent, MetaGroupId, Shape, StripeId, StripeRow};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
 
-/// Objects and parts up to this size share stripes.
-pub(crate) const SMALL_BYTES_MAX: usize = 256 << 10;
+/// Objects up to this size share stripes too, if several arrive together. Each then lies in about one
+/// shard. A lone one is written directly, which saves a copy and overlaps its MD5 with the write.
+pub(crate) const MEDIUM_BYTES_MAX: usize = SHARD_BYTES_MAX;
+/// Number of a metadata group's medium objects in progress from which they share stripes.
+const MEDIUM_OBJECTS_MIN: usize = 3;
 /// Maximum number of objects per stripe.
 const STRIPE_OBJECTS_MAX: usize = 128;
 /// Total memory for small objects. An object is charged its size plus [`OBJECT_OVERHEAD_BYTES`].
@@ -101,6 +107,27 @@ struct PackerState {
     timer: BatchTimer,
     /// Whether a task is scheduled to write the pending objects.
     is_write_scheduled: bool,
+    /// Number of medium objects that are being written, in shared stripes or not.
+    medium_counts_by_group: BTreeMap<MetaGroupId, usize>,
+}
+
+/// An object that is being written.
+pub(crate) struct Arrival<'a> {
+    pub(crate) should_pack: bool,
+    counted_in: Option<(&'a Packer, MetaGroupId)>,
+}
+
+impl Drop for Arrival<'_> {
+    fn drop(&mut self) {
+        if let Some((packer, group_id)) = self.counted_in {
+            *packer
+                .state
+                .lock()
+                .medium_counts_by_group
+                .entry(group_id)
+                .or_default() -= 1;
+        }
+    }
 }
 
 /// Pending objects, by metadata group.
@@ -150,8 +177,25 @@ impl Packer {
         })
     }
 
+    /// Decides whether an object should share a stripe. Keep the result until the object is written.
+    pub(crate) fn announce(&self, group_id: MetaGroupId, size: u64) -> Arrival<'_> {
+        if !(SMALL_BYTES_MAX as u64 + 1..=MEDIUM_BYTES_MAX as u64).contains(&size) {
+            return Arrival {
+                should_pack: size <= SMALL_BYTES_MAX as u64,
+                counted_in: None,
+            };
+        }
+        let mut state = self.state.lock();
+        let count = state.medium_counts_by_group.entry(group_id).or_default();
+        *count += 1;
+        Arrival {
+            should_pack: *count >= MEDIUM_OBJECTS_MIN,
+            counted_in: Some((self, group_id)),
+        }
+    }
+
     /// Reserves memory for an object that will share a stripe. Returns `None` if the object must
-    /// take the ordinary write path instead, because it is empty or exceeds `SMALL_BYTES_MAX`.
+    /// take the ordinary write path instead, because it is empty or exceeds `MEDIUM_BYTES_MAX`.
     ///
     /// An object larger than `TINY_BYTES_MAX` also gets `None` if reserving its memory would leave
     /// less than half of the budget free. This keeps slow uploads of such objects from using up the
@@ -162,7 +206,7 @@ impl Packer {
         data_key: Option<&DataKey>,
     ) -> Result<Option<SmallObject>, WriteError> {
         let size = usize::try_from(size).unwrap_or(usize::MAX);
-        if !(1..=SMALL_BYTES_MAX).contains(&size) {
+        if !(1..=MEDIUM_BYTES_MAX).contains(&size) {
             return Ok(None);
         }
         let budget = self.memory_budget.clone();

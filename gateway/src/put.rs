@@ -22,6 +22,7 @@ mod rewrite;
 mod small;
 
 use crate::commit::{Authorization, CommitError, QueryError};
+use crate::etag::{EtagHasher, StripeChecksums};
 use crate::etag::{EtagOptions, HashError, StripeSubmitter};
 use crate::failpoints;
 use crate::fanout::{DurableStripe, FanoutError, write_shape, write_stripe_shards};
@@ -30,6 +31,7 @@ use crate::memory::UserFlow;
 use crate::pack::StripeBatch;
 use crate::shared::GatewayState;
 use crate::stripe::{AddressedStripe, EncodedStripe, buffer_sizes};
+use crate::stripe::{StripeBuilder, StripeError};
 use futures::StreamExt as _;
 use futures::future::poll_fn;
 use futures::stream::FuturesUnordered;
@@ -43,6 +45,7 @@ use tenfour_encryption::{DataKey, plaintext_bytes};
 use tenfour_erasure::geometry::StripeGeometry;
 use tenfour_metadata_client::api::index::IndexSuccess;
 use tenfour_metadata_client::api::{IndexCommand, IndexRejection, Part};
+use tenfour_metadata_client::jobs::BackgroundTask;
 use tenfour_metadata_client::{Lease, StripeTicket};
 use tenfour_ops::attributes::{self, split_attributes};
 use tenfour_ops::counters::increment;
@@ -119,7 +122,9 @@ impl Gateway {
     ) -> Result<(BodySummary, DurableData), WriteError> {
         let gateway_state = &*self.state;
         let data_key = source.data_key().cloned();
+        let arrival = self.packer.announce(group_id, source.size());
         if source.is_size_exact()
+            && arrival.should_pack
             && let Some(small_object) = self
                 .packer
                 .reserve_object_buffer(source.size(), data_key.as_ref())
@@ -206,24 +211,8 @@ impl Gateway {
                     .await??;
             failpoints::trigger(failpoints::RECEIVED);
 
-            // 3. Compute the parity in place, and all checksums in the same pass. A crash leaves
-            //    the same garbage as step 2.
-            let encode_future = gateway_state
-                .counters
-                .encode
-                .time_future(stripe_builder.encode_yielding(stripe_id, &*gateway_state.codec));
-            let encoded_stripe =
-                drive_writes_during(&mut writes_in_flight, &mut written_stripes, encode_future)
-                    .await?
-                    .map_err(log_internal_error)?;
-            // For an encrypted object, step 2 already hashed the plaintext for the ETag.
-            let hash_submitter = if data_key.is_none() {
-                etag_hasher.add_stripe(&encoded_stripe)
-            } else {
-                None
-            };
-            failpoints::trigger(failpoints::ENCODED);
-
+            // 3. Compute the parity in place, and all checksums in the same pass. While more data is to
+            //    come, another task does this. A crash leaves the same garbage as step 2.
             // 4. Choose a placement group, if possible one whose disks are all available. Reserve a
             //    staging slot (a receive buffer on the node) for every shard in one step, and write
             //    the shards concurrently.
@@ -237,11 +226,14 @@ impl Gateway {
             while writes_in_flight.len() >= STRIPES_IN_FLIGHT_MAX {
                 written_stripes.record_result(writes_in_flight.next().await)?;
             }
+            // For an encrypted object, step 2 already hashed the plaintext for the ETag.
+            let hash_submitter = etag_hasher.submitter().filter(|_| data_key.is_none());
             writes_in_flight.push(stripe_writer.write_stripe(
                 stripe_number,
                 stripe_ticket,
-                encoded_stripe,
+                stripe_builder,
                 hash_submitter,
+                planner.has_remaining_bytes(),
             ));
         }
         // Finish step 6 for the stripes that are still in flight. A crash leaves up to 14 durable
@@ -253,13 +245,11 @@ impl Gateway {
 
         // Verify the client's length, checksums and signature before anything becomes visible. A
         // crash leaves the same garbage as step 6.
+        let durable_data = written_stripes.into_durable_data(data_key.is_some(), &mut etag_hasher);
         let digests = etag_hasher.finish().await.map_err(log_internal_error)?;
         let body_summary = source.finish(digests).await?;
         failpoints::trigger(failpoints::VERIFIED);
-        Ok((
-            body_summary,
-            written_stripes.into_durable_data(data_key.is_some()),
-        ))
+        Ok((body_summary, durable_data))
     }
 
     async fn commit_put(
@@ -390,6 +380,7 @@ where
 /// The data of one planned stripe, after it has become durable.
 struct WrittenStripe {
     stripe_number: usize,
+    checksums: StripeChecksums,
     /// The stripe itself, or the narrower stripes that replaced it, in object order.
     durable_stripes: Vec<(StripeTicket, DurableStripe)>,
 }
@@ -408,9 +399,31 @@ impl StripeWriter<'_> {
         &self,
         stripe_number: usize,
         stripe_ticket: StripeTicket,
-        encoded_stripe: EncodedStripe,
+        stripe_builder: StripeBuilder,
         hash_submitter: Option<StripeSubmitter>,
+        is_followed: bool,
     ) -> Result<WrittenStripe, FanoutError> {
+        let codec = self.gateway_state.codec.clone();
+        let counters = self.gateway_state.counters.clone();
+        let stripe_id = stripe_ticket.id();
+        let encode_future = async move {
+            counters
+                .encode
+                .time_future(stripe_builder.encode_yielding(stripe_id, &*codec))
+                .await
+        };
+        let encode_result: Result<EncodedStripe, StripeError> = if is_followed {
+            let result = BackgroundTask::spawn(encode_future).join().await;
+            result.map_err(|error| {
+                FanoutError::Unavailable(format!("failed to encode a stripe: {error}"))
+            })?
+        } else {
+            encode_future.await
+        };
+        let encoded_stripe = encode_result
+            .inspect_err(|error| tracing::error!(%error, "failed to encode a stripe"))?;
+        let checksums = StripeChecksums::of(&encoded_stripe);
+        failpoints::trigger(failpoints::ENCODED);
         let mut pending_hash = None;
         let mut stored_chunks = Vec::new();
         let on_buffers_final = |stripe: &AddressedStripe| {
@@ -443,6 +456,7 @@ impl StripeWriter<'_> {
         }
         Ok(WrittenStripe {
             stripe_number,
+            checksums,
             durable_stripes,
         })
     }
@@ -469,9 +483,17 @@ impl WrittenStripes {
 
     /// Converts the stripes to rows and extents, in object order. Extents count plaintext bytes,
     /// even for an encrypted object.
-    fn into_durable_data(mut self, is_encrypted: bool) -> DurableData {
+    /// If it is not, also adds the stripes' checksums to `etag_hasher`.
+    fn into_durable_data(
+        mut self,
+        is_encrypted: bool,
+        etag_hasher: &mut EtagHasher,
+    ) -> DurableData {
         self.stripes
             .sort_unstable_by_key(|stripe| stripe.stripe_number);
+        for stripe in self.stripes.iter().filter(|_| !is_encrypted) {
+            etag_hasher.add_stripe(&stripe.checksums);
+        }
         let mut durable_data = DurableData::default();
         let stripes = self.stripes.into_iter();
         for (stripe_ticket, durable_stripe) in stripes.flat_map(|stripe| stripe.durable_stripes) {

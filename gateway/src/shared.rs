@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tenfour_erasure::Codec;
 use tenfour_kms::KeyManager;
+use tenfour_metadata_client::jobs::BackgroundTask;
 use tenfour_metadata_client::{Lease, Metadata};
 use tenfour_ops::counters::GatewayCounters;
 use tenfour_ops::direct::DirectReadSettings;
@@ -63,6 +64,7 @@ pub(crate) struct GatewayState {
     pub(crate) direct_reads: DirectReadSettings,
     pub(crate) usage_cache: UsageCache,
     pub(crate) import_state: Arc<SharedImportState>,
+    pub(crate) _job_report_task: BackgroundTask,
 }
 
 /// State for replacing a lease that the cluster has ended.

@@ -221,6 +221,16 @@ impl EncodedStripe {
         self.geometry.shape
     }
 
+    /// Returns the size of each shard's record.
+    pub(crate) fn record_bytes(&self) -> usize {
+        payload_offset_bytes(self.geometry.shard_bytes) + self.geometry.shard_bytes
+    }
+
+    /// Returns the number of object bytes.
+    pub(crate) fn data_bytes(&self) -> usize {
+        self.geometry.data_bytes
+    }
+
     fn object_data_slices(&self) -> impl Iterator<Item = &[u8]> {
         self.shard_buffers
             .iter()

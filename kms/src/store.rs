@@ -11,9 +11,8 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::cluster::{Identities, IdentityChange};
-use tenfour_metadata_client::api::{
-    ClusterCommand, ClusterRejection, Config, IndexQuery, IndexResponse,
-};
+use tenfour_metadata_client::api::queries;
+use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection, Config};
 use tenfour_types::ConfigVersion;
 
 /// Maximum number of commit attempts when other writers keep changing the documents.
@@ -80,14 +79,11 @@ impl KeyringStore for Metadata {
         let Some(metadata_group_id) = self.index_groups().into_iter().next() else {
             return Ok(None);
         };
-        let result = self.query(metadata_group_id, IndexQuery::Time).await;
-        match result
+        let result = self.query(metadata_group_id, queries::Time).await;
+        let now_ms = result
             .map_err(|error| KeyError::Unavailable(error.to_string()))?
-            .response
-        {
-            IndexResponse::Time(now_ms) if now_ms > 0 => Ok(Some(now_ms / 1000)),
-            _ => Ok(None),
-        }
+            .response;
+        Ok((now_ms > 0).then_some(now_ms / 1000))
     }
 
     async fn commit_changes(

@@ -11,13 +11,14 @@
 //! restore can be deleted.
 
 use crate::OpenDisks;
-use crate::background::BackgroundTask;
 use crate::store::{CopyPage, DiskStore, RecordMemory, ShardKey};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tenfour_metadata_client::api::{BackupSeries, ClusterQuery, ClusterResponse};
+use tenfour_metadata_client::api::BackupSeries;
+use tenfour_metadata_client::api::queries;
 use tenfour_metadata_client::backup::chunk_stripe_id;
+use tenfour_metadata_client::jobs::BackgroundTask;
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_types::limits::DIGEST_BYTES;
 use tenfour_types::{Digest, DiskId, Scaled, ShardIndex};
@@ -28,41 +29,28 @@ const POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// Number of shards read from a disk's shard index at a time.
 const SHARDS_PER_SCAN_PAGE: usize = 1024;
 
-/// Deletes obsolete backups in the background until dropped.
-pub struct BackupRetention {
-    _task: BackgroundTask,
-}
-
-impl BackupRetention {
-    pub(crate) fn start(open_disks: watch::Receiver<OpenDisks>, metadata: Metadata) -> Self {
-        let _task = BackgroundTask::spawn(async move {
-            let mut removal_tasks = RemovalTasks::new();
-            loop {
-                sleep(POLL_INTERVAL.scaled()).await;
-                let Some(backup_series) = fetch_backup_series(&metadata).await else {
-                    continue;
-                };
-                let last_backup_before_restore = match metadata
-                    .cluster_query(ClusterQuery::BackupsBeforeRestore)
-                    .await
-                {
-                    Ok(ClusterResponse::BackupsBeforeRestore(backup_number)) => backup_number,
-                    _ => None,
-                };
-                if let Ok(ClusterResponse::StateMark(Some(state_mark))) =
-                    metadata.cluster_query(ClusterQuery::StateMark).await
-                {
-                    start_removals(
-                        &open_disks.borrow(),
-                        &mut removal_tasks,
-                        backup_series,
-                        state_mark.id,
-                        last_backup_before_restore,
-                    );
-                }
-            }
-        });
-        Self { _task }
+/// Deletes obsolete backups from the disks.
+pub(crate) async fn remove_forever(open_disks: watch::Receiver<OpenDisks>, metadata: Metadata) {
+    let mut removal_tasks = RemovalTasks::new();
+    loop {
+        sleep(POLL_INTERVAL.scaled()).await;
+        let Some(backup_series) = fetch_backup_series(&metadata).await else {
+            continue;
+        };
+        let last_backup_before_restore = metadata
+            .cluster_query(queries::BackupsBeforeRestore)
+            .await
+            .ok()
+            .flatten();
+        if let Ok(Some(state_mark)) = metadata.cluster_query(queries::StateMark).await {
+            start_removals(
+                &open_disks.borrow(),
+                &mut removal_tasks,
+                backup_series,
+                state_mark.id,
+                last_backup_before_restore,
+            );
+        }
     }
 }
 
@@ -70,11 +58,11 @@ impl BackupRetention {
 /// the older `Backups` query. The older query is enough there, because incremental and concurrent
 /// backups require level 3.
 async fn fetch_backup_series(metadata: &Metadata) -> Option<BackupSeries> {
-    match metadata.cluster_query(ClusterQuery::BackupSeries).await {
-        Ok(ClusterResponse::BackupSeries(backup_series)) => Some(backup_series),
+    match metadata.cluster_query(queries::BackupSeries).await {
+        Ok(backup_series) => Some(backup_series),
         Err(MetadataError::FeatureLevelTooLow { .. }) => {
-            match metadata.cluster_query(ClusterQuery::Backups).await {
-                Ok(ClusterResponse::Backups(backups)) => Some(BackupSeries {
+            match metadata.cluster_query(queries::Backups).await {
+                Ok(backups) => Some(BackupSeries {
                     backups,
                     ..BackupSeries::default()
                 }),

@@ -12,7 +12,7 @@
 //!
 //! - `repair` rebuilds shards ([`Node::start_repair`]).
 //! - `collect` removes garbage ([`Node::start_gc`]).
-//! - `backups` removes old metadata backups ([`Node::start_backup_retention`]).
+//! - `backups` removes old metadata backups ([`Node::start_housekeeping`]).
 //! - `scrub` periodically verifies all shards ([`Node::start_scrub`]).
 //!
 //! `offline_recovery` reads disks without the metadata service.
@@ -21,7 +21,6 @@
 //! metadata service and send its heartbeats, using [`Node::disk_statuses`],
 //! [`Node::watch_poisoned_disks`] and [`Node::set_cluster_map`].
 
-mod background;
 mod backups;
 mod collect;
 pub mod config;
@@ -32,7 +31,6 @@ mod links;
 mod missing;
 pub mod offline_recovery;
 mod peer;
-mod rate_limiter;
 mod repair;
 mod scrub;
 mod service;
@@ -40,15 +38,12 @@ pub mod store;
 mod stripe_table;
 mod topology;
 
-pub use backups::BackupRetention;
 pub use collect::GarbageCollector;
 pub use config::{DiskConfig, GcConfig, NodeConfig, RepairConfig, ScrubConfig};
-pub use links::LinkProber;
 pub use missing::wait_for_any_disk;
 pub use repair::RepairTask;
 pub use scrub::NodeScrubbers;
 pub use service::STAGING_BYTES_MIN;
-pub use topology::TopologyFileUpdater;
 
 use disk::{Disk, RealDisk};
 use disk_state::DiskOpenState;
@@ -61,6 +56,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use store::{DiskStore, OpenError, PoisonCallback};
 use tenfour_metadata_client::api::cluster::OfflineDisk;
+use tenfour_metadata_client::jobs::{BackgroundTask, JobKind};
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_placement::ClusterMap;
 use tenfour_rdma::{Buffer, Endpoint};
@@ -263,20 +259,24 @@ impl Node {
         GarbageCollector::start(&self.config, self.state.watch_open_disks(), metadata)
     }
 
-    /// Removes old metadata backups from the node's disks, until the returned handle is dropped.
-    pub fn start_backup_retention(&self, metadata: Metadata) -> BackupRetention {
-        BackupRetention::start(self.state.watch_open_disks(), metadata)
-    }
-
-    /// Maintains a topology file on each of this node's disks, until the returned handle is
-    /// dropped. The file lists the current addresses of all nodes and metadata replicas.
-    pub fn start_topology_file_updater(&self, metadata: Metadata) -> TopologyFileUpdater {
-        TopologyFileUpdater::start(Arc::clone(&self.state), metadata)
-    }
-
-    /// Starts probing the links to other nodes, and reporting the broken ones.
-    pub fn start_link_probes(&self, metadata: Metadata) -> LinkProber {
-        LinkProber::start(self.config.clone(), metadata)
+    /// Starts three tasks, which run until they are dropped. They remove old metadata backups from
+    /// the disks, keep a topology file on each disk, and report broken links to other nodes.
+    pub fn start_housekeeping(&self, metadata: &Metadata) -> [BackgroundTask; 3] {
+        let job = metadata.job(JobKind::Housekeeping);
+        let spawn =
+            |run: fn(Arc<SharedNodeState>, NodeConfig, Metadata) -> BoxFuture<'static, ()>| {
+                let state = Arc::clone(&self.state);
+                let config = self.config.clone();
+                let metadata = metadata.clone();
+                job.spawn(move || run(Arc::clone(&state), config.clone(), metadata.clone()))
+            };
+        [
+            spawn(|state, _, metadata| {
+                Box::pin(backups::remove_forever(state.watch_open_disks(), metadata))
+            }),
+            spawn(|state, _, metadata| Box::pin(topology::update_files_forever(state, metadata))),
+            spawn(|_, config, metadata| Box::pin(links::probe_when_supported(config, metadata))),
+        ]
     }
 
     /// Periodically verifies all shards, until the returned handle is dropped.

@@ -4,7 +4,6 @@
 //! A node probes a few of the nodes that follow it in id order, so the cost does not grow with the
 //! cluster. That window moves on regularly, and a node that failed is probed until it responds.
 
-use crate::background::BackgroundTask;
 use crate::config::NodeConfig;
 use crate::peer::{Peer, connect_to_node, open_client_domain};
 use futures::future::join_all;
@@ -30,28 +29,18 @@ const FAILURES_MAX: u32 = 2;
 /// Probes use no registered memory, so the pool is as small as possible.
 const POOL_BYTES: usize = 2 << 20;
 
-/// The background task that probes links. Stops when dropped.
-pub struct LinkProber {
-    _task: BackgroundTask,
-}
-
-impl LinkProber {
-    pub(crate) fn start(config: NodeConfig, metadata: Metadata) -> Self {
-        let _task = BackgroundTask::spawn(async move {
-            loop {
-                sleep(REPORT_INTERVAL.scaled()).await;
-                if metadata.level() >= LINK_PROBES_LEVEL {
-                    break;
-                }
-            }
-            match open_client_domain(&config, "probe", POOL_BYTES) {
-                Ok(domain) => probe_forever(&config, &metadata, &domain).await,
-                Err(error) => {
-                    tracing::error!(%error, "failed to start probing links to other nodes");
-                }
-            }
-        });
-        Self { _task }
+pub(crate) async fn probe_when_supported(config: NodeConfig, metadata: Metadata) {
+    loop {
+        sleep(REPORT_INTERVAL.scaled()).await;
+        if metadata.level() >= LINK_PROBES_LEVEL {
+            break;
+        }
+    }
+    match open_client_domain(&config, "probe", POOL_BYTES) {
+        Ok(domain) => probe_forever(&config, &metadata, &domain).await,
+        Err(error) => {
+            tracing::error!(%error, "failed to start probing links to other nodes");
+        }
     }
 }
 

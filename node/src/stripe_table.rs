@@ -5,7 +5,7 @@
 //! disks.
 
 use tenfour_metadata_client::api::index::{StripePage, StripeSelector};
-use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
+use tenfour_metadata_client::api::queries;
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_types::{Level, MetaGroupId, StripeId, StripeRow};
 
@@ -13,15 +13,6 @@ const ROWS_PER_PAGE: u32 = 512;
 /// A query by selector is always preferred to a full scan if it selects at most this many placement
 /// groups. This holds even if the cluster has few other placement groups.
 const CHEAP_QUERY_PLACEMENT_GROUPS_MAX: usize = 256;
-
-/// Failure to fetch stripe rows.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum RowFetchError {
-    #[error("failed to fetch stripe metadata from the metadata service: {0}")]
-    Metadata(#[from] MetadataError),
-    #[error("unexpected response type from the metadata service")]
-    UnexpectedResponse,
-}
 
 /// Returns the stripe id just before `stripe_id`. Used as the `after` cursor, it makes a scan start
 /// at `stripe_id`.
@@ -34,16 +25,14 @@ pub(crate) fn previous_stripe_id(stripe_id: StripeId) -> Option<StripeId> {
 pub(crate) async fn fetch_stripe_row(
     metadata: &Metadata,
     stripe_id: StripeId,
-) -> Result<Option<StripeRow>, RowFetchError> {
+) -> Result<Option<StripeRow>, MetadataError> {
     // The row may have moved to a metadata group that was split from the stripe's original group.
     for meta_group in metadata.group_with_descendants(stripe_id.meta_group) {
-        let query = IndexQuery::Stripes {
+        let query = queries::Stripes {
             after: previous_stripe_id(stripe_id),
             limit: 1,
         };
-        let IndexResponse::Stripes(page) = metadata.query(meta_group, query).await?.response else {
-            return Err(RowFetchError::UnexpectedResponse);
-        };
+        let page = metadata.query(meta_group, query).await?.response;
         if let Some(row) = page.into_iter().next().filter(|row| row.id == stripe_id) {
             return Ok(Some(row));
         }
@@ -111,7 +100,7 @@ impl StripeRowScan {
 
     /// Returns the next page, from a single metadata group, or `None` at the end. After an error,
     /// the next call resumes at the same position.
-    pub(crate) async fn next_page(&mut self) -> Result<Option<Vec<StripeRow>>, RowFetchError> {
+    pub(crate) async fn next_page(&mut self) -> Result<Option<Vec<StripeRow>>, MetadataError> {
         while let Some(meta_group) = self.next_meta_group() {
             let page = match self.scan_by_selectors(meta_group).await? {
                 Some(page) => page,
@@ -151,7 +140,7 @@ impl StripeRowScan {
     async fn scan_by_selectors(
         &self,
         meta_group: MetaGroupId,
-    ) -> Result<Option<StripePage<StripeRow>>, RowFetchError> {
+    ) -> Result<Option<StripePage<StripeRow>>, MetadataError> {
         if self.metadata.level() == Level::FIRST
             || prefers_full_scan(&self.selectors, self.metadata.map().groups.len())
         {
@@ -160,38 +149,39 @@ impl StripeRowScan {
         let selectors = self.selectors.clone();
         let after = self.after_stripe_id;
         let limit = ROWS_PER_PAGE;
-        match self
+        Ok(self
             .metadata
             .query(
                 meta_group,
-                IndexQuery::StripesMatching {
+                queries::StripesMatching {
                     selectors,
                     after,
                     limit,
                 },
             )
             .await?
-            .response
-        {
-            IndexResponse::StripesMatching(page) => Ok(page),
-            _ => Err(RowFetchError::UnexpectedResponse),
-        }
+            .response)
     }
 
     async fn scan_fallback(
         &self,
         meta_group: MetaGroupId,
-    ) -> Result<StripePage<StripeRow>, RowFetchError> {
+    ) -> Result<StripePage<StripeRow>, MetadataError> {
         let after = self.after_stripe_id;
         let limit = ROWS_PER_PAGE;
-        let query = match self.fallback {
-            ScanFallback::All => IndexQuery::Stripes { after, limit },
-            ScanFallback::WithOverrides => IndexQuery::StripesWithOverrides { after, limit },
+        let response = match self.fallback {
+            ScanFallback::All => {
+                self.metadata
+                    .query(meta_group, queries::Stripes { after, limit })
+                    .await?
+            }
+            ScanFallback::WithOverrides => {
+                self.metadata
+                    .query(meta_group, queries::StripesWithOverrides { after, limit })
+                    .await?
+            }
         };
-        let IndexResponse::Stripes(rows) = self.metadata.query(meta_group, query).await?.response
-        else {
-            return Err(RowFetchError::UnexpectedResponse);
-        };
+        let rows = response.response;
         let up_to = rows
             .last()
             .map(|row| row.id)

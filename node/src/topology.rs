@@ -2,13 +2,13 @@
 //! addresses of all nodes and metadata replicas. It can then be recovered if the metadata service
 //! is lost.
 
-use crate::background::BackgroundTask;
 use crate::service::SharedNodeState;
 use crate::store::DiskStore;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 use tenfour_metadata_client::Metadata;
+use tenfour_metadata_client::jobs::BackgroundTask;
 use tenfour_rdma::Buffer;
 use tenfour_types::Scaled;
 use tenfour_types::level::STORED_TOPOLOGY_LEVEL;
@@ -20,38 +20,25 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before a failed write of the topology file is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 
-/// A background task that keeps the topology file on each disk up to date. Stops when dropped.
-pub struct TopologyFileUpdater {
-    _task: BackgroundTask,
-}
-
-impl TopologyFileUpdater {
-    pub(crate) fn start(node_state: Arc<SharedNodeState>, metadata: Metadata) -> Self {
-        let _task = BackgroundTask::spawn(async move {
-            // One task per disk, so that a hung disk does not delay the others.
-            let mut write_tasks: HashMap<_, BackgroundTask> = HashMap::new();
-            loop {
-                let topology = current_topology(&metadata, node_state.topology());
-                node_state.set_topology(Arc::clone(&topology));
-                write_tasks.retain(|_, write_task| !write_task.is_finished());
-                for (disk_id, store) in node_state.open_disks() {
-                    let is_stale = store.topology().as_ref() != Some(&topology);
-                    if is_stale && !store.is_poisoned() && metadata.level() >= STORED_TOPOLOGY_LEVEL
-                    {
-                        let start_write = || {
-                            BackgroundTask::spawn(save_topology_with_backoff(
-                                store,
-                                Arc::clone(&topology),
-                            ))
-                        };
-                        write_tasks.entry(disk_id).or_insert_with(start_write);
-                    }
-                }
-
-                sleep(POLL_INTERVAL.scaled()).await;
+/// Keeps the topology file on each disk up to date.
+pub(crate) async fn update_files_forever(node_state: Arc<SharedNodeState>, metadata: Metadata) {
+    // One task per disk, so that a hung disk does not delay the others.
+    let mut write_tasks: HashMap<_, BackgroundTask> = HashMap::new();
+    loop {
+        let topology = current_topology(&metadata, node_state.topology());
+        node_state.set_topology(Arc::clone(&topology));
+        write_tasks.retain(|_, write_task| !write_task.is_finished());
+        for (disk_id, store) in node_state.open_disks() {
+            let is_stale = store.topology().as_ref() != Some(&topology);
+            if is_stale && !store.is_poisoned() && metadata.level() >= STORED_TOPOLOGY_LEVEL {
+                let start_write = || {
+                    BackgroundTask::spawn(save_topology_with_backoff(store, Arc::clone(&topology)))
+                };
+                write_tasks.entry(disk_id).or_insert_with(start_write);
             }
-        });
-        Self { _task }
+        }
+
+        sleep(POLL_INTERVAL.scaled()).await;
     }
 }
 

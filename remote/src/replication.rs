@@ -32,11 +32,12 @@ use tenfour_metadata_client::api::Config;
 use tenfour_metadata_client::api::index::replication::{
     DOCUMENT_NAME, QueueChange, ReplicationBacklog,
 };
+use tenfour_metadata_client::jobs::{BackgroundTask, JobKind};
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_ops::replication::ReplicationConfig;
 use tenfour_types::level::REMOTE_STORES_LEVEL;
 use tenfour_types::{BucketId, MetaGroupId, Scaled as _};
-use tokio::task::JoinHandle;
+use tokio::task::JoinError;
 use tokio::time::{Instant, sleep};
 
 /// Interval between polls of the queues. While no bucket is replicated, only `run_queue_cleanup`
@@ -48,29 +49,18 @@ const ASSIGNMENT_TTL: Duration = Duration::from_secs(3);
 /// longer replicated.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A spawned tokio task that is aborted when this is dropped.
-pub struct AbortOnDrop(JoinHandle<()>);
-
-impl Drop for AbortOnDrop {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
-
-/// Starts replicating, in cooperation with the cluster's other gateways.
-pub fn start(host: Arc<dyn ReplicationHost>) -> AbortOnDrop {
+/// Replicates forever, in cooperation with the cluster's other gateways.
+pub async fn run(host: Arc<dyn ReplicationHost>) {
     let shared_state = Arc::new(SharedReplicationState::new(host));
-    AbortOnDrop(tokio::spawn(async move {
-        tokio::join!(
-            run_queue_workers(&shared_state),
-            run_queue_cleanup(shared_state.host.metadata())
-        );
-    }))
+    tokio::join!(
+        run_queue_workers(&shared_state),
+        run_queue_cleanup(shared_state.host.metadata())
+    );
 }
 
 async fn run_queue_workers(shared_state: &Arc<SharedReplicationState>) {
     let metadata = shared_state.host.metadata();
-    let mut workers = HashMap::<(MetaGroupId, BucketId), AbortOnDrop>::new();
+    let mut workers = HashMap::<(MetaGroupId, BucketId), BackgroundTask>::new();
     let mut assigned_group_ids = Vec::new();
     let mut assignment_expiry = Instant::now();
     loop {
@@ -87,7 +77,12 @@ async fn run_queue_workers(shared_state: &Arc<SharedReplicationState>) {
                 (new_group_ids, Instant::now() + ASSIGNMENT_TTL.scaled());
         }
         workers.retain(|(group_id, _), worker| {
-            assigned_group_ids.contains(group_id) && !worker.0.is_finished()
+            let result = futures::FutureExt::now_or_never(worker.join());
+            let is_running = result.is_none();
+            if let Some(Ok(payload)) = result.and_then(Result::err).map(JoinError::try_into_panic) {
+                metadata.job(JobKind::Replication).record_panic(payload);
+            }
+            is_running && assigned_group_ids.contains(group_id)
         });
         let backlog_queries = assigned_group_ids
             .iter()
@@ -102,9 +97,9 @@ async fn run_queue_workers(shared_state: &Arc<SharedReplicationState>) {
             });
             for (bucket_id, backlog) in backlogs_with_work {
                 workers.entry((group_id, bucket_id)).or_insert_with(|| {
-                    AbortOnDrop(tokio::spawn(
+                    BackgroundTask::spawn(
                         QueueWorker::new(shared_state.clone(), group_id, bucket_id, backlog).run(),
-                    ))
+                    )
                 });
             }
         }

@@ -3,15 +3,16 @@
 use crate::units::{ByteSize, format_age_since};
 use serde_json::{Value, json};
 use tenfour_metadata_client::Metadata;
-use tenfour_metadata_client::api::{BackupCatalog, ClusterQuery, ClusterResponse};
+use tenfour_metadata_client::api::BackupCatalog;
+use tenfour_metadata_client::api::queries;
 
 /// Returns the catalog of the cluster's metadata backups, or an empty catalog if the query fails.
 /// The query is expected to fail during an upgrade from a release that did not support backups.
 pub async fn fetch_catalog_or_empty(metadata: &Metadata) -> BackupCatalog {
-    match metadata.cluster_query(ClusterQuery::Backups).await {
-        Ok(ClusterResponse::Backups(catalog)) => catalog,
-        _ => BackupCatalog::default(),
-    }
+    metadata
+        .cluster_query(queries::Backups)
+        .await
+        .unwrap_or_default()
 }
 
 /// Formats the backup line of `tenfour status`.

@@ -6,12 +6,12 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::index::EventBacklog;
-use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
+use tenfour_metadata_client::api::queries;
 
 /// Returns each notification target's backlog, summed over the metadata groups that respond.
 /// Returns an empty map if the cluster's feature level is too low for event notifications.
 pub async fn fetch_backlogs(metadata: &Metadata) -> BTreeMap<String, EventBacklog> {
-    let backlogs_query = IndexQuery::Events {
+    let backlogs_query = queries::Events {
         notification_target: String::new(),
         limit: 0,
     };
@@ -21,9 +21,7 @@ pub async fn fetch_backlogs(metadata: &Metadata) -> BTreeMap<String, EventBacklo
         .map(|group| metadata.query(group, backlogs_query.clone()));
     let mut totals_by_target = BTreeMap::<String, EventBacklog>::new();
     for query_reply in join_all(queries).await.into_iter().flatten() {
-        let IndexResponse::Events(page) = query_reply.response else {
-            continue;
-        };
+        let page = query_reply.response;
         for (target_name, backlog) in page.backlogs {
             let total = totals_by_target.entry(target_name).or_default();
             total.pending_count += backlog.pending_count;

@@ -7,7 +7,7 @@ use futures::future::join_all;
 use serde_json::{Value, json};
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::index::{IMPORT_DOCUMENT, IMPORT_PROGRESS_GROUP, ImportProgress};
-use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
+use tenfour_metadata_client::api::queries;
 use tenfour_types::BucketName;
 
 /// An unfinished import is reported as interrupted if it has not saved its progress for this long.
@@ -36,7 +36,7 @@ pub async fn fetch_statuses(metadata: &Metadata) -> Vec<ImportStatus> {
         let query_result = metadata
             .query(
                 IMPORT_PROGRESS_GROUP,
-                IndexQuery::ImportProgress { bucket: bucket.id },
+                queries::ImportProgress { bucket: bucket.id },
             )
             .await;
         let settings = config.bucket_settings(bucket.id);
@@ -49,11 +49,7 @@ pub async fn fetch_statuses(metadata: &Metadata) -> Vec<ImportStatus> {
             .join("/");
         let pass_started_ms = import_settings["pass"].as_u64().unwrap_or_default();
         let progress = match query_result.map(|response| response.response) {
-            Ok(IndexResponse::ImportProgress(Some(progress)))
-                if progress.pass_number == pass_started_ms =>
-            {
-                *progress
-            }
+            Ok(Some(progress)) if progress.pass_number == pass_started_ms => *progress,
             Ok(_) => ImportProgress {
                 updated_ms: pass_started_ms,
                 ..ImportProgress::default()

@@ -14,6 +14,7 @@ pub mod gateways;
 pub mod handles;
 pub mod health;
 pub mod imports;
+pub mod jobs;
 pub mod level;
 pub mod lifecycle;
 pub mod links;
@@ -37,7 +38,7 @@ pub mod usage;
 pub mod verdict;
 
 use tenfour_metadata_client::api::cluster::ClusterStatus;
-use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse};
+use tenfour_metadata_client::api::queries;
 use tenfour_metadata_client::{Metadata, MetadataError};
 use thiserror::Error;
 
@@ -55,10 +56,6 @@ pub enum ReportError {
 /// Returns the metadata service's view of all nodes, disks and gateways. The disks' health flags
 /// are corrected by [`disks::reconcile_disk_health`].
 pub async fn fetch_cluster_status(metadata: &Metadata) -> Result<ClusterStatus, ReportError> {
-    match metadata.cluster_query(ClusterQuery::Status).await? {
-        ClusterResponse::Status(status) => Ok(disks::reconcile_disk_health(status)),
-        _ => Err(ReportError::UnexpectedResponse(
-            "the metadata service".to_owned(),
-        )),
-    }
+    let status = metadata.cluster_query(queries::Status).await?;
+    Ok(disks::reconcile_disk_health(status))
 }

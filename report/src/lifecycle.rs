@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use std::time::Duration;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::index::LifecycleScanProgress;
-use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
+use tenfour_metadata_client::api::queries;
 use tokio::time::timeout;
 
 /// Time limit for each metadata group's query, so that a group without a leader does not delay the
@@ -29,13 +29,10 @@ impl LifecycleProgress {
         let group_count = groups.len();
         let queries = groups.into_iter().map(async |group| {
             let query_result =
-                timeout(QUERY_TIMEOUT, metadata.query(group, IndexQuery::Lifecycle)).await;
-            match query_result.ok()?.ok()?.response {
-                IndexResponse::Lifecycle(group_scan) => {
-                    Some(group_scan).filter(|group_scan| group_scan.midnight_ms > 0)
-                }
-                _ => None,
-            }
+                timeout(QUERY_TIMEOUT, metadata.query(group, queries::Lifecycle)).await;
+            let group_scan = query_result.ok()?.ok()?.response;
+
+            (group_scan.midnight_ms > 0).then_some(group_scan)
         });
         Self {
             group_scans: join_all(queries).await.into_iter().flatten().collect(),

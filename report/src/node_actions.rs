@@ -17,9 +17,8 @@ use crate::stripes::{count_misplaced_shards, fetch_stored_bytes};
 use crate::units::ByteSize;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tenfour_metadata_client::api::{
-    ClusterCommand, ClusterQuery, ClusterRejection, ClusterResponse,
-};
+use tenfour_metadata_client::api::queries;
+use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection};
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_placement::{ClusterMap, DiskState, NodeState, free_capacity, next_moves};
 use tenfour_types::limits::TOTAL_SHARDS;
@@ -221,10 +220,7 @@ pub async fn return_to_service(
     node: NodeId,
 ) -> Result<String, NodeActionError> {
     let node_number = node.0;
-    let ClusterResponse::Status(status) = metadata.cluster_query(ClusterQuery::Status).await?
-    else {
-        return Err(ReportError::UnexpectedResponse("the metadata service".to_owned()).into());
-    };
+    let status = metadata.cluster_query(queries::Status).await?;
     let is_up = require_node_state(&status.map, node)? == NodeState::Up;
     let mut lost_disks = node_disk_ids(&status.map, node);
     lost_disks.retain(|disk| status.map.is_lost(*disk));

@@ -9,7 +9,7 @@ use crate::units::{ByteSize, format_remaining};
 use serde_json::json;
 use std::collections::BTreeSet;
 use tenfour_metadata_client::api::cluster::RebalanceStatus;
-use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse};
+use tenfour_metadata_client::api::queries;
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_placement::{ClusterMap, DiskState, next_moves};
 use tenfour_types::NodeId;
@@ -114,9 +114,9 @@ impl RemainingMoves {
 /// Returns the configured rate limit and the measured rate. Returns defaults if the cluster's
 /// feature level is too low for this query.
 pub async fn fetch_rates(metadata: &Metadata) -> Result<RebalanceStatus, ReportError> {
-    match metadata.cluster_query(ClusterQuery::Rebalancing).await {
-        Ok(ClusterResponse::Rebalancing(rebalancing)) => Ok(rebalancing),
-        Ok(_) | Err(MetadataError::FeatureLevelTooLow { .. }) => Ok(RebalanceStatus::default()),
+    match metadata.cluster_query(queries::Rebalancing).await {
+        Ok(rebalancing) => Ok(rebalancing),
+        Err(MetadataError::FeatureLevelTooLow { .. }) => Ok(RebalanceStatus::default()),
         Err(error) => Err(error.into()),
     }
 }

@@ -5,7 +5,7 @@
 
 use serde_json::{Value, json};
 use tenfour_metadata_client::Metadata;
-use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
+use tenfour_metadata_client::api::queries;
 use tenfour_placement::ClusterMap;
 use tenfour_types::Shape;
 
@@ -49,11 +49,11 @@ impl ShapesInUse {
         if shapes.current == Shape::FULL {
             return shapes;
         }
-        let Ok(responses) = metadata.query_all_groups(&IndexQuery::Shapes).await else {
+        let Ok(responses) = metadata.query_all_groups(&queries::Shapes).await else {
             return Self::assume_worst_case(map);
         };
         for (_, response) in responses {
-            let IndexResponse::Shapes(Some(stripe_counts_by_shape)) = response.response else {
+            let Some(stripe_counts_by_shape) = response.response else {
                 return Self::assume_worst_case(map);
             };
             shapes.widest = shapes

@@ -6,16 +6,16 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use tenfour_metadata_client::api::cluster::{Split, SplitPhase, SplitStatus};
 use tenfour_metadata_client::api::index::USAGE_BUCKETS_MAX;
-use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse, IndexQuery, IndexResponse};
+use tenfour_metadata_client::api::queries;
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_types::{BucketId, MetaGroupId};
 
 /// Returns the split in progress, if any, and the object count above which a group is split
 /// automatically. Returns defaults if the cluster's feature level does not support splits.
 pub async fn fetch_split_status(metadata: &Metadata) -> Result<SplitStatus, ReportError> {
-    match metadata.cluster_query(ClusterQuery::Splits).await {
-        Ok(ClusterResponse::Splits(split_status)) => Ok(split_status),
-        Ok(_) | Err(MetadataError::FeatureLevelTooLow { .. }) => Ok(SplitStatus::default()),
+    match metadata.cluster_query(queries::Splits).await {
+        Ok(split_status) => Ok(split_status),
+        Err(MetadataError::FeatureLevelTooLow { .. }) => Ok(SplitStatus::default()),
         Err(error) => Err(error.into()),
     }
 }
@@ -75,12 +75,12 @@ pub async fn fetch_object_counts(
         .collect();
     for bucket_id_batch in bucket_ids.chunks(USAGE_BUCKETS_MAX) {
         for (group, response) in metadata
-            .query_all_groups(&IndexQuery::Usage {
+            .query_all_groups(&queries::Usage {
                 buckets: bucket_id_batch.to_vec(),
             })
             .await?
         {
-            let IndexResponse::Usage(Some(bucket_usages)) = response.response else {
+            let Some(bucket_usages) = response.response else {
                 return Ok(BTreeMap::new());
             };
             *object_counts.entry(group).or_default() += bucket_usages

@@ -69,6 +69,7 @@ impl Verdict {
             check_metadata_space,
             check_links,
             check_clocks,
+            check_jobs,
             check_racks,
             check_space,
             check_gateways,
@@ -108,6 +109,11 @@ impl Verdict {
             )
             .chain(
                 links::describe_wrong_clocks(&status.links)
+                    .into_iter()
+                    .skip(1),
+            )
+            .chain(
+                crate::jobs::describe_warnings(&status.jobs)
                     .into_iter()
                     .skip(1),
             )
@@ -414,6 +420,12 @@ fn check_clocks(health: &ClusterHealth) -> Option<Finding> {
             format!("{line}: correct the host's time."),
         )
     })
+}
+
+/// Reports the first warning about jobs. The others are among the verdict's details.
+fn check_jobs(health: &ClusterHealth) -> Option<Finding> {
+    let warnings = crate::jobs::describe_warnings(&health.status.jobs);
+    Some((Severity::Warning, warnings.into_iter().next()?))
 }
 
 fn check_racks(health: &ClusterHealth) -> Option<Finding> {

@@ -148,6 +148,13 @@ pub const SPLIT_QUOTA_SHARES_LEVEL: Level = Level(4);
 /// replicas that support it also hold pre-votes, and relay requests to the leader.
 pub const LINK_PROBES_LEVEL: Level = Level(5);
 
+/// From this level on, processes report on their background jobs, and operators can pause and limit
+/// them.
+pub const JOB_CONTROL_LEVEL: Level = Level(5);
+
+/// From this level on, objects of more than 5 GiB can be encrypted in place.
+pub const STAGED_ENCRYPTION_LEVEL: Level = Level(5);
+
 /// From this level on, replication leaves alone what the destination has done by itself. A scan of
 /// existing versions does not resend unchanged attributes, and a replica's date does not age the
 /// version that it replaces.

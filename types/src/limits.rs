@@ -100,6 +100,10 @@ pub const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// staging slot is a buffer that receives one shard.
 pub const STAGING_SLOTS_PER_PEER: u16 = 16;
 
+/// A peer can borrow staging slots until it has this many. Writes to them must fit into a
+/// connection's send queue, beside other requests.
+pub const STAGING_SLOTS_MAX: usize = 64;
+
 /// Time without a heartbeat after which a node is marked suspect, milliseconds.
 pub const NODE_SUSPECT_AFTER_MS: u64 = 1500;
 /// Time without a heartbeat after which a node is marked down, milliseconds.

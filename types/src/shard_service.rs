@@ -233,6 +233,12 @@ pub enum ToNode {
     },
     /// Tests the link with a large message in each direction. Requires feature level 5.
     Echo { request_id: u32, padding: String },
+    /// Asks for up to `count` more staging slots of `slot_bytes` each. The node responds with
+    /// [`FromNode::SlotsLent`], and from then on may recall slots. This message and `ReturnSlots`
+    /// require feature level 5.
+    BorrowSlots { count: u16, slot_bytes: u32 },
+    /// Gives up staging slots that are not in use. The node revokes their grants.
+    ReturnSlots { slot_indexes: Vec<u16> },
 }
 
 impl ToNode {
@@ -318,6 +324,11 @@ pub enum FromNode {
     },
     /// Response to [`ToNode::Echo`].
     Echo { request_id: u32, padding: String },
+    /// Response to [`ToNode::BorrowSlots`]: the index of each new slot, and write access to it.
+    SlotsLent { slots: Vec<(u16, Remote)> },
+    /// The node is short of staging memory. The client should return its unused slots, and those
+    /// beyond `share_bytes` as they become free.
+    RecallSlots { share_bytes: u64 },
 }
 
 impl Wire for FromNode {
@@ -337,7 +348,10 @@ impl FromNode {
             | Self::DirectReadSupport { request_id, .. }
             | Self::Echo { request_id, .. }
             | Self::Delivered { request_id, .. } => Some(*request_id),
-            Self::Slots { .. } | Self::Stored { .. } => None,
+            Self::Slots { .. }
+            | Self::Stored { .. }
+            | Self::SlotsLent { .. }
+            | Self::RecallSlots { .. } => None,
         }
     }
 }

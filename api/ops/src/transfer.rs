@@ -261,6 +261,11 @@ pub trait ObjectSource: Send {
     fn wants_crc64(&self) -> bool {
         true
     }
+    /// Whether the client has asked for an ETag that is not an MD5, and costs almost nothing.
+    fn wants_fast_etag(&self) -> bool {
+        false
+    }
+
     /// Whether the ETag must be random instead of the MD5, as with SSE-KMS and SSE-C.
     fn needs_random_etag(&self) -> bool {
         false

@@ -97,6 +97,7 @@ pub(super) struct IncomingBody<'a> {
     /// `None` if the client's `body_digest` is a CRC-64 rather than a BLAKE3 hash. The PUT pipeline
     /// supplies that CRC, so no hasher is needed here.
     blake3_hasher: Option<blake3::Hasher>,
+    wants_fast_etag: bool,
     expected_digests: ExpectedDigests,
 }
 
@@ -146,6 +147,7 @@ impl<'a> IncomingBody<'a> {
         if size > PUT_BYTES_MAX {
             return Err(WriteError::TooLarge.into());
         }
+        let wants_fast_etag = state.wants_fast_etag;
         let transfer = match content.mode {
             TransferMode::Inline => {
                 let (buffer, range): (&[u8], _) = match (&state.item_body, &state.slot) {
@@ -201,6 +203,7 @@ impl<'a> IncomingBody<'a> {
             ),
             checksum_hashers: Some(MultiChecksumHasher::new([expected_digests.checksum_kind])),
             blake3_hasher: (!uses_crc64).then(blake3::Hasher::new),
+            wants_fast_etag,
             expected_digests,
         })
     }
@@ -479,6 +482,10 @@ impl ObjectSource for IncomingBody<'_> {
             hashers.update(data);
         }
         Ok(data.len())
+    }
+
+    fn wants_fast_etag(&self) -> bool {
+        self.wants_fast_etag
     }
 
     fn wants_md5(&self) -> bool {

@@ -86,6 +86,7 @@ pub(super) struct RequestState {
     pub(super) item_body: Option<Frozen>,
     /// The SSE-C key for the object.
     pub(super) customer_key: Option<CustomerKey>,
+    pub(super) wants_fast_etag: bool,
     /// The transports that carried the object's shards to or from the storage nodes.
     pub(super) transports: TransportSet,
     pub(super) started_at: Instant,
@@ -113,6 +114,7 @@ impl RequestState {
             follow_ups: None,
             item_body: None,
             customer_key: None,
+            wants_fast_etag: false,
             transports: TransportSet::default(),
             started_at: Instant::now(),
             audit: AuditInfo::default(),

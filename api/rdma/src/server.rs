@@ -274,7 +274,8 @@ impl PendingClient {
         };
         let gateway_greeting = Greeting::new(rand::random())
             .with_encryption(self.encryption != WireEncryption::Never)
-            .with_crc64(self.accepts_crc64);
+            .with_crc64(self.accepts_crc64)
+            .with_request_options();
         let accept_future = incoming.accept_in_domain(
             &self.client_memory.domain,
             gateway_greeting.encode().to_vec(),

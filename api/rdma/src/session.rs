@@ -27,10 +27,11 @@ use std::time::Duration;
 use tenfour_metadata_client::api::Config;
 use tenfour_ops::rejection::{Rejection, Retry, slow_down, slow_down_with_reason};
 use tenfour_rdma::{Connection, ConnectionError, OperationError, Provider, Received};
+use tenfour_types::native::request::RequestOptions;
 use tenfour_types::native::{
-    self, CustomerKey, FrameError, FrameVerifier, OUTSTANDING_REQUESTS_MAX, Operation, Request,
-    Response, SESSION_LIFETIME_MS_MAX, SHUTTING_DOWN_MESSAGE, SessionKeys, ToClient, ToGateway,
-    TransferMode, VersionSelector, Welcome, slot_body_offset,
+    self, FrameError, FrameVerifier, OUTSTANDING_REQUESTS_MAX, Operation, Request, Response,
+    SESSION_LIFETIME_MS_MAX, SHUTTING_DOWN_MESSAGE, SessionKeys, ToClient, ToGateway, TransferMode,
+    VersionSelector, Welcome, slot_body_offset,
 };
 use tenfour_types::{DecodeError, Scaled};
 use thiserror::Error;
@@ -279,6 +280,7 @@ impl ClientSession {
         match native::request::decode(message)? {
             ToGateway::Request { request, .. }
             | ToGateway::RequestWithKey { request, .. }
+            | ToGateway::RequestWithOptions { request, .. }
             | ToGateway::DirectRequest { request, .. }
                 if has_inline_body(&request.operation) =>
             {
@@ -286,22 +288,28 @@ impl ClientSession {
                     "a PUT declares inline data, but was not sent in a request slot",
                 ))
             }
-            ToGateway::Request {
-                request_id,
-                request,
-            } => self.handle_request(request_id, request, None, None),
-            ToGateway::RequestWithKey {
-                request_id,
-                request,
-                key,
-            } => self.handle_request(request_id, request, Some(key), None),
+            message @ (ToGateway::Request { .. }
+            | ToGateway::RequestWithKey { .. }
+            | ToGateway::RequestWithOptions { .. }) => {
+                message
+                    .into_request()
+                    .map_or(Ok(()), |(request_id, request, options)| {
+                        self.handle_request(request_id, request, options, None)
+                    })
+            }
             ToGateway::DirectRequest {
                 request_id,
                 request,
             } => {
                 let follow_up_kind = FollowUpKind::for_operation(&request.operation);
                 let follow_up_kind = follow_up_kind.unwrap_or(FollowUpKind::DirectReadGrants);
-                self.spawn_request(request_id, request, None, None, Some(follow_up_kind))
+                self.spawn_request(
+                    request_id,
+                    request,
+                    RequestOptions::default(),
+                    None,
+                    Some(follow_up_kind),
+                )
             }
             ToGateway::Grants { request_id, grants } => {
                 self.handle_follow_up(request_id, FollowUp::DirectReadGrants(grants))
@@ -343,22 +351,11 @@ impl ClientSession {
                 ))?;
         let (message, _) = self.frame_verifier.open(frame)?;
         let body_start = slot_body_offset(message.len());
-        let (request_id, request, customer_key) = match native::request::decode(message)? {
-            ToGateway::Request {
-                request_id,
-                request,
-            } => (request_id, request, None),
-            ToGateway::RequestWithKey {
-                request_id,
-                request,
-                key,
-            } => (request_id, request, Some(key)),
-            _ => {
-                return Err(SessionEndReason::ProtocolViolation(
-                    "the client wrote a message other than a request to a request slot",
-                ));
-            }
-        };
+        let (request_id, request, options) = native::request::decode(message)?
+            .into_request()
+            .ok_or(SessionEndReason::ProtocolViolation(
+                "the client wrote a message other than a request to a request slot",
+            ))?;
         let content_range = if has_inline_body(&request.operation) {
             body_start..frame.len()
         } else {
@@ -374,31 +371,25 @@ impl ClientSession {
             buffer: sealed_slot.into_buffer(),
             content_range,
         };
-        self.handle_request(request_id, request, customer_key, Some(occupied_slot))
+        self.handle_request(request_id, request, options, Some(occupied_slot))
     }
 
     fn handle_request(
         &mut self,
         request_id: u32,
         request: Request,
-        customer_key: Option<CustomerKey>,
+        options: RequestOptions,
         occupied_slot: Option<OccupiedSlot>,
     ) -> Result<(), SessionEndReason> {
         let follow_up_kind = FollowUpKind::for_operation(&request.operation);
-        self.spawn_request(
-            request_id,
-            request,
-            customer_key,
-            occupied_slot,
-            follow_up_kind,
-        )
+        self.spawn_request(request_id, request, options, occupied_slot, follow_up_kind)
     }
 
     fn spawn_request(
         &mut self,
         request_id: u32,
         request: Request,
-        customer_key: Option<CustomerKey>,
+        options: RequestOptions,
         occupied_slot: Option<OccupiedSlot>,
         follow_up_kind: Option<FollowUpKind>,
     ) -> Result<(), SessionEndReason> {
@@ -454,7 +445,15 @@ impl ClientSession {
                     .finish_request(state, Err(shutting_down_error()), None)
                     .await;
             }
-            match context.validate_customer_key(&request, customer_key) {
+            if options.flags & !RequestOptions::flags_for(&request.operation) != 0 {
+                let error = Rejection::new(
+                    "NotImplemented",
+                    "The request has an option that this gateway does not support for the operation.",
+                );
+                return context.finish_request(state, Err(error), None).await;
+            }
+            state.wants_fast_etag = options.flags & RequestOptions::FAST_ETAG != 0;
+            match context.validate_customer_key(&request, options.customer_key) {
                 Ok(customer_key) => state.customer_key = customer_key,
                 Err(error) => return context.finish_request(state, Err(error), None).await,
             }

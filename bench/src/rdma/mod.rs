@@ -18,6 +18,7 @@ use super::gateway::{BenchGateway, GatewayArguments};
 use super::load::{self, LoadMeasurement, ObjectSet, Operation, RunLength};
 use super::processes::{GATEWAY_ROLE, MeasuredProcesses};
 use super::transport::{HTTP_TRANSPORT_NAME, Transport};
+use crate::floors::RequestFloors;
 use anyhow::{Context, Result, bail};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -76,6 +77,9 @@ pub struct RdmaArguments {
     /// --concurrency.
     #[arg(long, value_name = "COUNT", default_value_t = 256, value_parser = clap::value_parser!(u16).range(..=1024))]
     batch: u16,
+    /// The ETag that native PUTs ask for. `md5` leaves the choice to the gateway, as HTTP does.
+    #[arg(long, value_name = "KIND", default_value = "md5", value_parser = ["md5", "fast"], ignore_case = true)]
+    etag: String,
     /// Also write the results to this file as JSON.
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
@@ -168,10 +172,20 @@ pub async fn run(arguments: RdmaArguments) -> Result<()> {
         }
     }
     report::print_tables(&rows, &gateway.server_processes);
+    // The floors are those of this machine, so they apply only to a local cluster.
+    let floors = arguments.gateway.data.as_deref().and_then(|dir| {
+        RequestFloors::measure(dir)
+            .inspect_err(|error| {
+                eprintln!("failed to measure the floors in {}: {error}", dir.display());
+            })
+            .ok()
+    });
+    floors.inspect(|floors| report::print_ratios_to_floors(&rows, *floors));
     let comparisons = batches::compare_with_single_requests(&batch_rows, &rows, arguments.batch);
     batches::print_comparisons(&comparisons);
     if let Some(path) = &arguments.json {
-        let mut json_report = report::to_json(&rows);
+        let mut json_report = report::to_json(&rows, floors);
+        json_report["floors"] = serde_json::to_value(floors)?;
         json_report["batches"] = serde_json::to_value(&comparisons)?;
         std::fs::write(path, serde_json::to_vec_pretty(&json_report)?)
             .with_context(|| format!("failed to write {}", path.display()))?;
@@ -223,6 +237,9 @@ async fn connect_transports(
             )
             .await
             {
+                Ok(transport) if arguments.etag.eq_ignore_ascii_case("fast") => {
+                    transports.push(transport.with_fast_etags());
+                }
                 Ok(transport) => transports.push(transport),
                 Err(error)
                     if arguments.gateway.fabric.is_empty()
@@ -368,6 +385,17 @@ impl ResultRow {
                 .copied()
                 .unwrap_or(0.0),
         )
+    }
+
+    /// Returns the servers' CPU time as a multiple of the floor.
+    fn ratio_to_floor(&self, floors: RequestFloors) -> f64 {
+        let floor_us_per_mib = if self.operation == Operation::Put {
+            floors.put_us_per_mib
+        } else {
+            floors.get_us_per_mib
+        };
+        self.us_per_op(self.measurement.total_server_cpu_seconds())
+            / (floor_us_per_mib * self.object_size.0 as f64 / f64::from(1 << 20))
     }
 
     fn client_cpu_us(&self) -> f64 {

@@ -1,6 +1,7 @@
 //! Table and JSON output of `tenfour bench rdma`.
 
 use super::{GATEWAY_ROLE, Operation, ResultRow};
+use crate::floors::RequestFloors;
 use crate::processes::{MeasuredProcesses, SERVER_ROLE};
 use serde_json::{Value, json};
 use std::ops::Add;
@@ -249,7 +250,33 @@ fn print_latency_breakdown(rows: &[ResultRow]) {
     );
 }
 
-pub(super) fn to_json(rows: &[ResultRow]) -> Value {
+pub(super) fn print_ratios_to_floors(rows: &[ResultRow], floors: RequestFloors) {
+    println!(
+        "\n  the servers' CPU, to this machine's floor of {:.0} µs per MiB for a PUT and {:.0} for an uncached GET:",
+        floors.put_us_per_mib, floors.get_us_per_mib
+    );
+    let format_row = |row: &ResultRow| {
+        vec![
+            row.operation.name().to_owned(),
+            row.object_size.to_string(),
+            row.concurrency.to_string(),
+            row.transport_name.clone(),
+            format!("{:.2}", row.ratio_to_floor(floors)),
+        ]
+    };
+    table::print(
+        &[
+            "operation",
+            "size",
+            "in flight",
+            "transport",
+            "to the floor",
+        ],
+        &rows.iter().map(format_row).collect::<Vec<_>>(),
+    );
+}
+
+pub(super) fn to_json(rows: &[ResultRow], floors: Option<RequestFloors>) -> Value {
     let row_to_json = |row: &ResultRow| {
         let measurement = &row.measurement;
         let breakdown = LatencyBreakdown::from_row(row).map(|breakdown| {
@@ -277,7 +304,8 @@ pub(super) fn to_json(rows: &[ResultRow]) -> Value {
             "client_and_gateway_cpu_us_per_operation": row.client_and_gateway_cpu_us(),
             "all_cpu_us_per_operation": row.total_cpu_us(),
             "cpu_seconds_by_role": measurement.server_cpu_by_role,
-            "breakdown": breakdown,
+            "server_cpu_to_floor": floors.map(|floors| row.ratio_to_floor(floors)),
+        "breakdown": breakdown,
             "cached_percent": row.cache_hit_percent(),
             "counted": row.counter_increases,
         })

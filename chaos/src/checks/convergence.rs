@@ -18,7 +18,8 @@ use tenfour_daemon::verify::verify_stripes;
 use tenfour_gateway::Gateway;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::index::PendingRelease;
-use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse, IndexQuery, IndexResponse};
+use tenfour_metadata_client::api::queries;
+use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
 use tenfour_placement::ClusterMap;
 use tenfour_rdma::Fabric;
 use tenfour_report::stripes::fetch_all_stripes;
@@ -185,14 +186,12 @@ async fn describe_pending_release(metadata: &Metadata) -> Result<Option<String>>
 
 /// Returns the number of garbage collection passes that each node has completed.
 async fn fetch_gc_pass_counts(metadata: &Metadata) -> Result<BTreeMap<NodeId, u64>> {
-    match metadata.cluster_query(ClusterQuery::Status).await? {
-        ClusterResponse::Status(status) => Ok(status
-            .gc
-            .iter()
-            .map(|(node_id, progress)| (*node_id, progress.rounds))
-            .collect()),
-        _ => bail!("unexpected response type from the metadata service"),
-    }
+    let status = metadata.cluster_query(queries::Status).await?;
+    Ok(status
+        .gc
+        .iter()
+        .map(|(node_id, progress)| (*node_id, progress.rounds))
+        .collect())
 }
 
 /// Runs [`wait_for_convergence_via`] on a cluster of real processes. Starts a temporary gateway in

@@ -18,8 +18,7 @@ use tenfour_metadata_client::api::{
     ClusterCommand, Envelope, IndexCommand, Precondition, Watermark,
 };
 use tenfour_types::{
-    Body, BucketId, CommandId, ConfigVersion, ETag, Headers, LeaseId, Manifest, MetaGroupId,
-    ObjectKey, key_slot,
+    Body, BucketId, CommandId, ETag, Headers, LeaseId, Manifest, MetaGroupId, ObjectKey, key_slot,
 };
 
 /// Bucket of the synthetic objects. The test's clients use a different bucket.
@@ -171,11 +170,7 @@ impl SyntheticObjects {
             manifest,
             stripes: Vec::new(),
         };
-        Ok(Envelope {
-            id: command_id,
-            config_version: ConfigVersion(u64::MAX),
-            command,
-        })
+        Ok(Envelope::internal(command_id, command))
     }
 
     /// Builds a command that acknowledges the replies to all PUTs up to `last_object_number`.
@@ -195,10 +190,6 @@ impl SyntheticObjects {
             lease: LeaseId(0),
             sequence: 0,
         };
-        Envelope {
-            id: command_id,
-            config_version: ConfigVersion(u64::MAX),
-            command,
-        }
+        Envelope::internal(command_id, command)
     }
 }

@@ -15,7 +15,8 @@ use std::collections::BTreeMap;
 use tenfour_client::S3;
 use tenfour_client::native::parse_etag;
 use tenfour_metadata_client::Metadata;
-use tenfour_metadata_client::api::{IndexQuery, IndexResponse, ListEntry, ListRequest};
+use tenfour_metadata_client::api::queries;
+use tenfour_metadata_client::api::{ListEntry, ListRequest};
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{MetaGroupId, key_slot};
 
@@ -95,13 +96,10 @@ async fn count_listed_objects(
             after: last_listed_key,
             limit: LIST_KEYS_MAX as u32,
         };
-        let IndexResponse::List(page) = metadata_client
-            .query(group_id, IndexQuery::List(request))
+        let page = metadata_client
+            .query(group_id, queries::List(request))
             .await?
-            .response
-        else {
-            bail!("unexpected response type from {group_id} to a list query")
-        };
+            .response;
         let is_misplaced = |key: &&str| {
             group_by_key_slot.get(usize::from(key_slot(objects.bucket_id, key))) != Some(&group_id)
         };
@@ -128,11 +126,10 @@ async fn query_usage_object_count(
     group_id: MetaGroupId,
     objects: &SyntheticObjects,
 ) -> Result<u64> {
-    let query = IndexQuery::Usage {
+    let query = queries::Usage {
         buckets: vec![objects.bucket_id],
     };
-    let IndexResponse::Usage(Some(usages)) = metadata_client.query(group_id, query).await?.response
-    else {
+    let Some(usages) = metadata_client.query(group_id, query).await?.response else {
         bail!("{group_id} did not report the bucket's usage")
     };
     Ok(usages.iter().map(|usage| usage.used.objects).sum())

@@ -13,6 +13,7 @@ mod heal;
 mod host_names;
 mod import;
 mod import_iam;
+mod jobs;
 mod join;
 mod messages;
 mod metrics;

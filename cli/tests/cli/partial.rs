@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use tenfour_client::Pattern;
 
 /// Returns whether the command succeeded, and its output.
-fn run_tenfour(cluster: &TestCluster, arguments: &str) -> (bool, String) {
+pub fn run_tenfour(cluster: &TestCluster, arguments: &str) -> (bool, String) {
     let output = Command::new(tenfour_binary())
         .args(arguments.split(' '))
         .arg("--data")

@@ -210,7 +210,13 @@ impl ClientCore {
         key: &str,
         memory: Memory,
         options: &PutOptions,
+        wants_fast_etag: bool,
     ) -> PyResult<(Stored, Option<String>)> {
+        let client = if wants_fast_etag {
+            self.client.with_fast_etags()
+        } else {
+            self.client.clone()
+        };
         let upload = Upload::new(&self.client, bucket, key);
         let resolved_memory = self.resolve_memory(py, memory)?;
         let result = self.wait(py, || async {
@@ -221,7 +227,7 @@ impl ClientCore {
             if body.len() > self.part_bytes {
                 return upload.store(&body, options, self.part_bytes).await;
             }
-            body.store(&self.client, (bucket, key), options).await
+            body.store(&client, (bucket, key), options).await
         });
         if result.is_err() {
             // Abort the multipart upload, if one was started. If the abort fails, report the

@@ -132,6 +132,7 @@ impl NativeClient {
         if_match: Option<&str>,
         only_if_absent: bool,
         mode: &str,
+        wants_fast_etag: bool,
     ) -> PyResult<(String, String, String, Option<String>)> {
         let core = self.core(py)?;
         let precondition = match (if_match, only_if_absent) {
@@ -162,7 +163,8 @@ impl NativeClient {
             mode,
             ..PutOptions::default()
         };
-        let (put_result, version_id) = core.put(py, bucket, key, memory, &options)?;
+        let (put_result, version_id) =
+            core.put(py, bucket, key, memory, &options, wants_fast_etag)?;
         Ok((
             put_result.etag.to_string(),
             put_result.served.carrier,

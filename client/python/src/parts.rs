@@ -8,6 +8,7 @@
 //! An upload survives a gateway restart, because each request is retried until the client's retry
 //! timeout expires.
 
+use futures::{StreamExt as _, TryStreamExt as _};
 use std::sync::OnceLock;
 use std::time::Duration;
 use tenfour_client::native::{
@@ -19,6 +20,8 @@ use tokio::time::{sleep, timeout};
 
 /// How long to keep retrying the abort of an upload. Long enough to outlast a gateway restart.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Number of parts of one object that are uploaded at the same time.
+const PARALLEL_PARTS: usize = 4;
 /// Delay between attempts to abort.
 const ABORT_RETRY_DELAY: Duration = Duration::from_millis(200);
 
@@ -134,8 +137,10 @@ impl<'a> Upload<'a> {
             mode: options.mode,
             ..PutOptions::default()
         };
-        let mut parts = Vec::new();
-        for (part_number, start) in (1..).zip((0..body.len()).step_by(part_bytes)) {
+        // The ETag of an object in parts is no MD5 of its data anyway.
+        let client = &client.with_fast_etags();
+        let part_options = &part_options;
+        let upload_part = |(part_number, start): (u32, usize)| async move {
             let range = start..body.len().min(start + part_bytes);
             let stored_part = match body {
                 Body::Host(bytes) => {
@@ -147,7 +152,7 @@ impl<'a> Upload<'a> {
                             upload_id,
                             part_number,
                             &part_data,
-                            &part_options,
+                            part_options,
                         )
                         .await?
                 }
@@ -160,18 +165,23 @@ impl<'a> Upload<'a> {
                             upload_id,
                             part_number,
                             &part_region,
-                            &part_options,
+                            part_options,
                         )
                         .await?
                 }
             };
-            parts.push(NamedPart {
+            Ok(NamedPart {
                 number: part_number,
                 etag: stored_part.etag,
                 checksum: None,
-            });
-        }
-        Ok(parts)
+            })
+        };
+        let numbered_offsets = (1..).zip((0..body.len()).step_by(part_bytes));
+        futures::stream::iter(numbered_offsets)
+            .map(upload_part)
+            .buffered(PARALLEL_PARTS)
+            .try_collect()
+            .await
     }
 
     /// Aborts the upload, if it was created, to free its parts.

@@ -310,12 +310,13 @@ impl Client {
             .map(DeviceGrant::remote)
             .collect();
         let mut call = link.register_call(grants).await?;
-        call.send(put_call.build_request(
+        let request = put_call.build_request(
             source_region.len(),
             digest,
             TransferMode::Pull(remote_ranges),
-        ))
-        .await?;
+        );
+        call.send_message(&call.build_message_with_flags(request, self.request_flags))
+            .await?;
         await_put_response(self, link, &mut call, source_region.len())
             .await
             .map(Some)

@@ -175,6 +175,7 @@ impl LinkCore {
 pub(crate) struct Link {
     pub(super) core: Arc<LinkCore>,
     pub(super) digest_kind: DigestKind,
+    pub(super) accepts_request_options: bool,
     /// Whether the gateway supports batches. Set by the first batch call, which probes the gateway.
     pub(super) supports_batches: tokio::sync::OnceCell<bool>,
     frame_signer: tokio::sync::Mutex<FrameSigner>,
@@ -293,18 +294,13 @@ impl Link {
             _ => return Err(Error::Untrusted("it did not send a welcome message")),
         };
         let customer_key = encryption::customer_key_to_send(&connection, config)?;
-        let digest_kind = if gateway_greeting.accepts_crc64() {
-            DigestKind::Crc64
-        } else {
-            DigestKind::Blake3
-        };
         Ok(Self::start_after_login(
             connection,
             FrameSigner::new(session_keys.to_gateway),
             frame_verifier,
             welcome,
             customer_key,
-            digest_kind,
+            gateway_greeting,
             node_links,
         ))
     }
@@ -315,7 +311,7 @@ impl Link {
         frame_verifier: FrameVerifier,
         welcome: Welcome,
         customer_key: Option<CustomerKey>,
-        digest_kind: DigestKind,
+        gateway_greeting: Greeting,
         node_links: Option<Arc<NodeLinks>>,
     ) -> Arc<Self> {
         let state = LinkState {
@@ -332,7 +328,12 @@ impl Link {
         let request_permits = Arc::new(Semaphore::new(welcome.requests_max as usize));
         Arc::new(Self {
             core,
-            digest_kind,
+            digest_kind: if gateway_greeting.accepts_crc64() {
+                DigestKind::Crc64
+            } else {
+                DigestKind::Blake3
+            },
+            accepts_request_options: gateway_greeting.accepts_request_options(),
             supports_batches: tokio::sync::OnceCell::new(),
             frame_signer: tokio::sync::Mutex::new(frame_signer),
             request_permits,

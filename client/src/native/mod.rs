@@ -85,6 +85,8 @@ use tenfour_types::native::PUBLIC_HANDSHAKE_KEY;
 #[derive(Clone)]
 pub struct Client {
     inner: Arc<ClientInner>,
+    /// The flags of `RequestOptions` that this clone sets wherever they apply.
+    request_flags: u64,
 }
 
 struct ClientInner {
@@ -167,6 +169,7 @@ impl Client {
         };
         let client = Self {
             inner: Arc::new(inner),
+            request_flags: 0,
         };
         let mut retry_state = RetryState::new(&client, RetrySafety::ReadOnly);
         while let Err(failure) = client.choose_route_with_timeout(Duration::MAX).await {

@@ -14,6 +14,8 @@ use super::{Client, Route};
 use std::sync::Arc;
 use tenfour_rdma::{Frozen, GrantError, LeaseError};
 use tenfour_types::limits::PUT_BYTES_MAX;
+use tenfour_types::native::ToGateway;
+use tenfour_types::native::request::RequestOptions;
 use tenfour_types::native::{
     Content, Operation, PULL_RANGES_MAX, Precondition, REQUEST_SLOT_BYTES, Request, Response,
     TransferMode, slot_body_offset,
@@ -26,6 +28,17 @@ use tokio::time::timeout;
 pub(super) type StoredWithVersionId = (Stored, Option<String>);
 
 impl Client {
+    /// Returns a clone whose PUTs and parts ask for the fast ETag, which spares the gateway an MD5. That
+    /// ETag ends in `-1`, and is no MD5 of the data. Batches, requests over HTTP and gateways of older
+    /// releases keep the gateway's default.
+    #[must_use]
+    pub fn with_fast_etags(&self) -> Self {
+        Self {
+            request_flags: self.request_flags | RequestOptions::FAST_ETAG,
+            ..self.clone()
+        }
+    }
+
     /// Stores `body` as an object. On success, the object is durable and visible. Dropping the
     /// future does not undo the PUT. The object is then stored either completely or not at all.
     pub async fn put_object(
@@ -216,9 +229,11 @@ impl PutAttempt<'_> {
         }
     }
 
-    fn build_request(&self, transfer_mode: TransferMode) -> Request {
-        self.put_call
-            .build_request(self.body.len(), self.body_digest, transfer_mode)
+    fn build_message(&self, call: &Call, transfer_mode: TransferMode) -> ToGateway {
+        let request = self
+            .put_call
+            .build_request(self.body.len(), self.body_digest, transfer_mode);
+        call.build_message_with_flags(request, self.client.request_flags)
     }
 
     /// Sends the request and body to a slot (a receive buffer on the gateway) in a single RDMA
@@ -229,9 +244,7 @@ impl PutAttempt<'_> {
             return Ok(None);
         }
         let mut call = self.link.register_call(RequestGrants::default()).await?;
-        let message_bytes = call
-            .build_message(self.build_request(TransferMode::Inline))
-            .to_bytes();
+        let message_bytes = self.build_message(&call, TransferMode::Inline).to_bytes();
         let required_slot_bytes = slot_body_offset(message_bytes.len()) + self.body.len();
         if required_slot_bytes > REQUEST_SLOT_BYTES {
             return Ok(None);
@@ -281,14 +294,15 @@ impl PutAttempt<'_> {
         }
         debug_assert!(remote_ranges.len() <= PULL_RANGES_MAX);
         let mut call = self.link.register_call(grants).await?;
-        call.send(self.build_request(TransferMode::Pull(remote_ranges)))
+        call.send_message(&self.build_message(&call, TransferMode::Pull(remote_ranges)))
             .await?;
         self.await_put_response(&mut call).await
     }
 
     async fn send_in_push_mode(&self) -> Result<StoredWithVersionId, AttemptFailure> {
         let mut call = self.link.register_call(RequestGrants::default()).await?;
-        call.send(self.build_request(TransferMode::Push)).await?;
+        call.send_message(&self.build_message(&call, TransferMode::Push))
+            .await?;
         let mut written_bytes = 0;
         loop {
             match call.next_event(self.client.config().answer_deadline).await {

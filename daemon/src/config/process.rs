@@ -37,9 +37,10 @@ pub struct NodeFile {
     /// The node's disks, one `[[target]]` section each.
     #[serde(rename = "target")]
     pub disks: Vec<DiskSection>,
-    /// Size of the RDMA-registered buffer pool for incoming and outgoing shards.
-    #[serde(default = "defaults::staging")]
-    pub staging: ByteSize,
+    /// Size of the RDMA-registered buffer pool for incoming and outgoing shards. The default is 64MiB
+    /// for each disk, and at least 256MiB.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub staging: Option<ByteSize>,
     /// Listen addresses for direct reads, in the same syntax as `listen`. In a direct read, an SDK
     /// client receives data from this node instead of through a gateway. Disabled by default.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -92,6 +93,12 @@ pub struct NodeFile {
 }
 
 impl NodeFile {
+    pub fn staging_size(&self) -> ByteSize {
+        let size_for_disks = ByteSize::from_mib(64 * self.disks.len() as u64);
+        self.staging
+            .unwrap_or(size_for_disks.max(defaults::staging()))
+    }
+
     /// Returns `client_memory`, or its default.
     pub fn client_memory_bytes(&self) -> usize {
         self.client_memory.map_or(

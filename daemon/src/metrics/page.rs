@@ -302,6 +302,16 @@ impl MetricsPage {
         self.add_gauge("broken_links", help, broken_links.len() as f64);
         let help = "Number of gateways and nodes whose clock is off by more than a minute";
         self.add_gauge("wrong_clocks", help, links.clock_offsets_ms.len() as f64);
+        let jobs = &health.status.jobs;
+        let help = "Number of background jobs that an operator has paused";
+        self.add_gauge("jobs_paused", help, jobs.settings.paused.len() as f64);
+        let panic_count: u64 = jobs
+            .summaries
+            .values()
+            .map(tenfour_report::jobs::panic_count)
+            .sum();
+        let help = "Number of panics of background jobs in the processes that are running";
+        self.add_gauge("job_panics", help, panic_count as f64);
         let replica_samples = |bytes_of: fn(DiskSpace) -> u64| {
             links.replicas.iter().map(move |(id, report)| {
                 (

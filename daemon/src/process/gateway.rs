@@ -270,18 +270,10 @@ async fn serve_until_shutdown(
     encoder: &ErasureEncoder,
     signals: &mut ShutdownSignals,
 ) {
-    let backup_interval = gateway_file.metadata_backup_every.0;
-    let backup_task =
-        gateway.schedule_backups(backup_interval, gateway_file.metadata_backups_kept.0);
-    let repack_task = gateway.start_repacking(backup_interval);
-    let restripe_task = gateway.start_restriping(backup_interval);
-    let mut link_report_task = tokio::task::JoinSet::new();
-    let reporting_gateway = gateway.clone();
-    link_report_task.spawn(async move { reporting_gateway.report_links().await });
-    let lifecycle_task = gateway.start_lifecycle();
-    let import_task = gateway.start_imports();
-    let event_delivery_task = gateway.start_event_delivery();
-    let replication_task = gateway.start_replication();
+    let jobs = gateway.start_jobs(
+        gateway_file.metadata_backup_every.0,
+        gateway_file.metadata_backups_kept.0,
+    );
     let snapshot_all_counters = &|| {
         let counters = gateway
             .counters()
@@ -321,16 +313,7 @@ async fn serve_until_shutdown(
         serve_rdma,
         console::serve_console(gateway, console_configs, console_stop_signal)
     );
-    drop((
-        backup_task,
-        lifecycle_task,
-        import_task,
-        repack_task,
-        restripe_task,
-        link_report_task,
-        event_delivery_task,
-        replication_task,
-    ));
+    drop(jobs);
 }
 
 /// Waits for a shutdown signal, and then marks the gateway as draining, so that its readiness check

@@ -24,6 +24,8 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 use tenfour_metadata_client::api::cluster::{Heartbeat, OfflineDisk};
+use tenfour_metadata_client::api::links::Reporter;
+use tenfour_metadata_client::jobs;
 use tenfour_metadata_client::{ConfigScope, Metadata};
 use tenfour_node::config::DIRECT_READ_CONNECTIONS_MAX;
 use tenfour_node::{
@@ -169,21 +171,20 @@ async fn serve_until_stopped(
         return Ok(StopReason::NoDiskAvailable);
     };
     let node = &running_node.node;
+    let job_report_task = jobs::start_reporting(metadata, Reporter::Node(NodeId(node_file.id)));
     let tasks = BackgroundTasks {
         repair: node.start_repair(metadata.clone()),
         garbage_collector: node.start_gc(metadata.clone()),
         scrub: node.start_scrub(metadata),
     };
-    let backup_retention_task = node.start_backup_retention(metadata.clone());
-    let topology_task = node.start_topology_file_updater(metadata.clone());
-    let link_probe_task = node.start_link_probes(metadata.clone());
+    let housekeeping_tasks = node.start_housekeeping(metadata);
     announce_ready();
     let stop_result = tokio::select! {
         shutdown_result = shutdown => shutdown_result.map(|()| StopReason::Shutdown),
         result = heartbeat_loop(metadata, node_file, &mut running_node, &tasks, readiness) => result,
     };
     readiness.set(Err(NotReadyReason::Stopping));
-    drop((tasks, backup_retention_task, topology_task, link_probe_task));
+    drop((tasks, housekeeping_tasks, job_report_task));
     running_node.node.shutdown().await;
     stop_result
 }
@@ -380,7 +381,7 @@ fn build_node_config(
     Ok(NodeConfig {
         disks: disks.iter().map(|disk| disk.to_disk_config(map)).collect(),
         map: Arc::clone(map),
-        staging_bytes: node_file.staging.as_usize(),
+        staging_bytes: node_file.staging_size().as_usize(),
         client_listen: client_listen_endpoints(node_file)?,
         client_bytes: node_file.client_memory_bytes(),
         client_dc_bytes: client_dc_memory_bytes(node_file)?,

@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use std::fmt;
-use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse};
+use tenfour_metadata_client::api::queries;
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_types::NodeId;
 
@@ -26,11 +26,8 @@ impl fmt::Display for NodeRemovedError {
 
 /// Whether the node was removed from the cluster.
 pub async fn was_removed(metadata: &Metadata, node: NodeId) -> Result<bool> {
-    match metadata
-        .cluster_query(ClusterQuery::WasRemoved { node })
-        .await
-    {
-        Ok(response) => Ok(response == ClusterResponse::WasRemoved(true)),
+    match metadata.cluster_query(queries::WasRemoved { node }).await {
+        Ok(was_removed) => Ok(was_removed),
         // The cluster does not support this query until its upgrade completes. Assume that the node
         // was not removed. If it was, it finds out when it next restarts.
         Err(MetadataError::FeatureLevelTooLow { .. }) => Ok(false),

@@ -193,7 +193,7 @@ impl Validate for NodeFile {
                 DIRECT_READ_BYTES_MIN,
             )?;
         }
-        require_min_size("staging", self.staging, STAGING_BYTES_MIN)?;
+        require_min_size("staging", self.staging_size(), STAGING_BYTES_MIN)?;
         require_min_size("segment", self.segment, 4 * RECORD_BYTES_MAX)?;
         ensure!(
             self.segment <= ByteSize::from_mib(1024)

@@ -23,6 +23,7 @@ mod plain;
 use crate::memory::buffer_pool::PooledBuffer;
 use crate::stripe::{AddressedStripe, EncodedStripe};
 use plain::PlaintextQueue;
+use std::borrow::Cow;
 use std::sync::Arc;
 use tenfour_erasure::geometry::StripeGeometry;
 use tenfour_erasure::{Md5, block_sums, crc64, crc64_combine};
@@ -63,6 +64,8 @@ pub(crate) struct EtagOptions {
     pub(crate) needs_crc64: bool,
     /// Use a random ETag, which reveals nothing about the data.
     pub(crate) uses_random_etag: bool,
+    /// Use the fast ETag, whatever the gateway's default is.
+    pub(crate) wants_fast_etag: bool,
     /// The object is encrypted. The erasure encoder's per-block CRCs then cover ciphertext, so the
     /// digests cannot be derived from them.
     pub(crate) is_encrypted: bool,
@@ -74,6 +77,7 @@ impl EtagOptions {
             needs_md5: source.wants_md5(),
             needs_crc64: source.wants_crc64(),
             uses_random_etag: source.needs_random_etag(),
+            wants_fast_etag: source.wants_fast_etag(),
             is_encrypted: source.data_key().is_some(),
         }
     }
@@ -85,6 +89,8 @@ pub(crate) enum HashInputChunk {
     Stripe(Frozen),
     /// Plaintext of an encrypted object.
     Plaintext(PooledBuffer),
+    /// A whole object that will share a stripe.
+    Object(Arc<Vec<u8>>),
 }
 
 impl AsRef<[u8]> for HashInputChunk {
@@ -92,6 +98,28 @@ impl AsRef<[u8]> for HashInputChunk {
         match self {
             Self::Stripe(bytes) => bytes.as_ref(),
             Self::Plaintext(bytes) => bytes.filled(),
+            Self::Object(bytes) => bytes,
+        }
+    }
+}
+
+/// What an object's digests need of one stripe, besides the MD5. Stripes are encoded in parallel, so
+/// these are kept until they can be added in order.
+pub(crate) struct StripeChecksums {
+    crc64: u64,
+    data_bytes: u64,
+    encoded_block_crcs: Vec<u8>,
+}
+
+impl StripeChecksums {
+    pub(crate) fn of(stripe: &EncodedStripe) -> Self {
+        Self {
+            crc64: stripe.object_crc64(0),
+            data_bytes: stripe.data_bytes() as u64,
+            encoded_block_crcs: stripe
+                .data_block_checksums()
+                .flat_map(u64::to_le_bytes)
+                .collect(),
         }
     }
 }
@@ -129,9 +157,10 @@ impl EtagFactory {
             needs_md5,
             needs_crc64,
             uses_random_etag,
+            wants_fast_etag,
             is_encrypted,
         } = options;
-        let uses_fast_etag = self.kind == EtagKind::Fast && !uses_random_etag;
+        let uses_fast_etag = (wants_fast_etag || self.kind == EtagKind::Fast) && !uses_random_etag;
         let fast_etag_hasher = uses_fast_etag.then(|| Box::new(new_fast_etag_hasher(object_bytes)));
         let computes_md5 = needs_md5 || !(uses_fast_etag || uses_random_etag);
         let md5_thread_computes_crc = is_encrypted && computes_md5 && !uses_fast_etag;
@@ -162,7 +191,12 @@ impl EtagFactory {
             md5.finish()
         };
         let crc64 = options.needs_crc64.then(|| crc64(bytes));
-        counters.hash.time_closure(|| match self.kind {
+        let kind = if options.wants_fast_etag {
+            EtagKind::Fast
+        } else {
+            self.kind
+        };
+        counters.hash.time_closure(|| match kind {
             _ if options.uses_random_etag => ComputedDigests {
                 etag: random_etag(),
                 md5: options.needs_md5.then(compute_md5),
@@ -186,18 +220,29 @@ impl EtagFactory {
 }
 
 impl EtagHasher {
-    /// Adds the per-block CRCs of the next stripe. If an MD5 is needed, returns a submitter. The
-    /// caller must then use it to queue the stripe for hashing.
-    pub(crate) fn add_stripe(&mut self, stripe: &EncodedStripe) -> Option<StripeSubmitter> {
+    /// Adds the checksums of the next stripe.
+    pub(crate) fn add_stripe(&mut self, checksums: &StripeChecksums) {
         self.crc64 = self
             .crc64
-            .map(|previous_crc| stripe.object_crc64(previous_crc));
+            .map(|crc| crc64_combine(crc, checksums.crc64, checksums.data_bytes));
         if let Some(hasher) = &mut self.fast_etag_hasher {
-            stripe.data_block_checksums().for_each(|crc| {
-                hasher.update(&crc.to_le_bytes());
-            });
+            hasher.update(&checksums.encoded_block_crcs);
         }
-        self.submitter()
+    }
+
+    /// Adds all plaintext of an object that shares a stripe.
+    pub(crate) async fn add_object(&mut self, bytes: &Arc<Vec<u8>>) -> Result<(), HashError> {
+        self.crc64 = self.crc64.map(|_| crc64(bytes));
+        if let Some(hasher) = &mut self.fast_etag_hasher {
+            add_block_crcs(hasher, bytes);
+        }
+        let Some(submitter) = self.submitter() else {
+            return Ok(());
+        };
+        let pending_hash = submitter
+            .0
+            .submit(0, [HashInputChunk::Object(Arc::clone(bytes))]);
+        pending_hash.wait().await.then_some(()).ok_or(HashError)
     }
 
     /// Adds the plaintext of the next package of an encrypted object. A package is the unit of
@@ -218,7 +263,8 @@ impl EtagHasher {
         }
     }
 
-    fn submitter(&self) -> Option<StripeSubmitter> {
+    /// If an MD5 is needed, returns the submitter with which the caller must queue every stripe.
+    pub(crate) fn submitter(&self) -> Option<StripeSubmitter> {
         self.md5_stream
             .as_ref()
             .map(|stream| StripeSubmitter(stream.submitter()))
@@ -273,23 +319,31 @@ fn finalize_fast_etag(hasher: &blake3::Hasher) -> ETag {
     }
 }
 
-/// Computes the fast ETag of at most one stripe of data. Data shards are zero-padded, as they are
-/// when stored.
+/// Computes the fast ETag of at most one stripe of data.
 fn fast_etag_of_bytes(bytes: &[u8]) -> ETag {
     let mut hasher = new_fast_etag_hasher(bytes.len() as u64);
-    if let Some(geometry) = StripeGeometry::new(bytes.len()) {
-        for shard_index in 0..DATA_SHARDS {
-            let mut padded_shard = bytes
+    add_block_crcs(&mut hasher, bytes);
+    finalize_fast_etag(&hasher)
+}
+
+/// Adds the CRCs that `bytes` would have in a stripe of their own, whose data shards are zero-padded.
+fn add_block_crcs(hasher: &mut blake3::Hasher, bytes: &[u8]) {
+    let Some(geometry) = StripeGeometry::new(bytes.len()) else {
+        return;
+    };
+    for shard_index in 0..DATA_SHARDS {
+        let mut shard = Cow::from(
+            bytes
                 .get(geometry.shard_data_range(shard_index))
-                .unwrap_or_default()
-                .to_vec();
-            padded_shard.resize(geometry.shard_bytes, 0);
-            block_sums(&padded_shard).iter().for_each(|crc| {
-                hasher.update(&crc.to_le_bytes());
-            });
+                .unwrap_or_default(),
+        );
+        if shard.len() < geometry.shard_bytes {
+            shard.to_mut().resize(geometry.shard_bytes, 0);
+        }
+        for crc in block_sums(&shard).iter() {
+            hasher.update(&crc.to_le_bytes());
         }
     }
-    finalize_fast_etag(&hasher)
 }
 
 /// Submits one object's stripes to the MD5 threads.
@@ -321,6 +375,7 @@ mod tests {
         needs_crc64: true,
         uses_random_etag: false,
         is_encrypted: false,
+        wants_fast_etag: false,
     };
 
     #[tokio::test]
@@ -344,6 +399,7 @@ mod tests {
                 needs_crc64,
                 uses_random_etag,
                 is_encrypted: true,
+                wants_fast_etag: false,
             };
             let mut hasher = etag_factory.new_hasher(bytes.len() as u64, options);
             for chunk in bytes.chunks(65_508) {
@@ -412,7 +468,8 @@ mod tests {
                 let encoded_stripe = builder
                     .encode(stripe_id, &*tenfour_erasure::best_codec())
                     .unwrap();
-                let submitter = hasher.add_stripe(&encoded_stripe).unwrap();
+                hasher.add_stripe(&StripeChecksums::of(&encoded_stripe));
+                let submitter = hasher.submitter().unwrap();
                 let stripe = encoded_stripe
                     .write_headers(&[DiskId(1); TOTAL_SHARDS], Epoch(1))
                     .unwrap();

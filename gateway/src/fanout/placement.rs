@@ -53,13 +53,14 @@ pub(super) async fn reserve_placement(
     gateway_state: &GatewayState,
     stripe_id: StripeId,
     shape: Shape,
+    record_bytes: usize,
     deadline: Instant,
 ) -> Result<PlacementReservation, FanoutError> {
     loop {
         let reservation = Placement::choose(gateway_state, stripe_id, shape).await?;
         if let Some(credits) = reservation
             .placement
-            .acquire_credits(gateway_state, &reservation.map, deadline)
+            .acquire_credits(gateway_state, &reservation.map, record_bytes, deadline)
             .await
         {
             return Ok(PlacementReservation {
@@ -279,6 +280,7 @@ impl Placement {
         &self,
         gateway_state: &GatewayState,
         map: &ClusterMap,
+        record_bytes: usize,
         deadline: Instant,
     ) -> Option<Vec<Option<Credit>>> {
         let nodes = &gateway_state.nodes;
@@ -299,7 +301,7 @@ impl Placement {
                 requested_nodes.push(node);
             }
         }
-        let mut acquire_future = pin!(credit_pool.acquire_all(&requested_nodes));
+        let mut acquire_future = pin!(credit_pool.acquire_all(&requested_nodes, record_bytes));
         let acquired_credits = loop {
             let max_wait = nodes.store_hedge_delay().max(HEALTH_CHECK_INTERVAL);
             match timeout(max_wait, &mut acquire_future).await {

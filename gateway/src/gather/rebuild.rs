@@ -56,13 +56,14 @@ impl Gather {
             let range_in_blocks = range.start - blocks.range.start..range.end - blocks.range.start;
             input_shards[blocks.shard_index.get()] = blocks.bytes.get(range_in_blocks);
         }
-        let mut output_buffers: Vec<(usize, Vec<u8>)> = missing_shards
+        let buffer_pool = &self.gateway_state.memory.rebuild_buffers;
+        let mut output_buffers: Vec<_> = missing_shards
             .iter()
-            .map(|index| (index.get(), vec![0; range.len()]))
+            .map(|index| (index.get(), buffer_pool.take(range.len())))
             .collect();
         let mut output_slices: Vec<(usize, &mut [u8])> = output_buffers
             .iter_mut()
-            .map(|(index, bytes)| (*index, bytes.as_mut_slice()))
+            .map(|(index, buffer)| (*index, buffer.unfilled_space(range.len())))
             .collect();
         reconstruct_shortened(
             &*self.gateway_state.codec,
@@ -79,14 +80,16 @@ impl Gather {
             .reconstructing_reads
             .fetch_add(1, Ordering::Relaxed);
         let mut rebuilt_blocks = Vec::with_capacity(missing_shards.len());
-        for (index, (_, bytes)) in missing_shards.into_iter().zip(output_buffers) {
+        for (index, (_, mut buffer)) in missing_shards.into_iter().zip(output_buffers) {
+            buffer.mark_filled(range.len());
+            let bytes = Bytes::from_owner(buffer);
             if range.len() == self.stripe_row.shard_bytes() && !self.matches_digest(index, &bytes) {
                 return self.exclude_next_parity_shard(&range, index).map(|()| None);
             }
             rebuilt_blocks.push(RebuiltBlocks {
                 shard_index: index,
                 range: range.clone(),
-                bytes: Bytes::from(bytes),
+                bytes,
             });
         }
         Ok(Some(rebuilt_blocks))

@@ -22,8 +22,8 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use tenfour_metadata_client::api::{IndexResponse, Segment};
+use tenfour_metadata_client::jobs::BackgroundTask;
 use tenfour_metadata_client::{MetadataError, ReadTicket};
-use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
 /// Keeps a version readable for one reader, until dropped.
@@ -40,7 +40,7 @@ pub(super) struct VersionPin {
 
 /// A background task that holds a read ticket and keeps renewing it, until this value is dropped.
 pub(super) struct TicketRenewal {
-    task: JoinHandle<()>,
+    _task: BackgroundTask,
     location: Arc<Mutex<PinnedLocation>>,
 }
 
@@ -217,15 +217,9 @@ impl TicketRenewal {
             location.clone(),
         );
         Arc::new(Self {
-            task: tokio::spawn(renewal_future),
+            _task: BackgroundTask::spawn(renewal_future),
             location,
         })
-    }
-}
-
-impl Drop for TicketRenewal {
-    fn drop(&mut self) {
-        self.task.abort();
     }
 }
 

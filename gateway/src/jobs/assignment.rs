@@ -6,7 +6,7 @@ use crate::gateway::Gateway;
 use std::time::Duration;
 use tenfour_metadata_client::MetadataError;
 use tenfour_metadata_client::api::cluster::ClusterStatus;
-use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse};
+use tenfour_metadata_client::api::queries;
 use tenfour_types::{LeaseId, MetaGroupId, Scaled};
 
 /// A gateway without a heartbeat for this long is considered dead. Gateways send a heartbeat every
@@ -28,14 +28,9 @@ impl Gateway {
 
     /// Returns the groups that are currently assigned to this gateway.
     pub(crate) async fn assigned_groups(&self) -> Result<Vec<MetaGroupId>, MetadataError> {
-        let metadata = self.metadata();
-        let ClusterResponse::Status(status) = metadata.cluster_query(ClusterQuery::Status).await?
-        else {
-            return Err(unexpected_response_error());
-        };
-        let live_leases = live_gateway_leases(&status);
+        let live_leases = self.live_gateway_leases().await?;
         let own_lease_id = self.lease().id();
-        let groups = metadata.index_groups().into_iter().enumerate();
+        let groups = self.metadata().index_groups().into_iter().enumerate();
         Ok(groups
             .filter(|(group_index, _)| {
                 assigned_gateway_lease(&live_leases, *group_index) == Some(own_lease_id)
@@ -43,10 +38,12 @@ impl Gateway {
             .map(|(_, group_id)| group_id)
             .collect())
     }
-}
 
-pub(crate) fn unexpected_response_error() -> MetadataError {
-    MetadataError::Rejected("unexpected response type from the metadata service".to_owned())
+    pub(super) async fn live_gateway_leases(&self) -> Result<Vec<LeaseId>, MetadataError> {
+        Ok(live_gateway_leases(
+            &self.metadata().cluster_query(queries::Status).await?,
+        ))
+    }
 }
 
 /// Returns the leases of the live gateways, sorted.

@@ -16,8 +16,6 @@ mod hold;
 mod scheduler;
 mod series;
 
-pub use scheduler::BackupScheduler;
-
 use crate::fanout::{write_shape, write_stripe_shards};
 use crate::gateway::Gateway;
 use crate::stripe::{StripeBuilder, buffer_sizes};
@@ -28,9 +26,8 @@ use std::time::Duration;
 use tenfour_erasure::geometry::StripeGeometry;
 use tenfour_metadata_client::api::backup::FinishedBackup;
 use tenfour_metadata_client::api::cluster::ClusterSuccess;
-use tenfour_metadata_client::api::{
-    BackupCatalog, BackupInfo, ClusterCommand, ClusterQuery, ClusterRejection, ClusterResponse,
-};
+use tenfour_metadata_client::api::queries;
+use tenfour_metadata_client::api::{BackupCatalog, BackupInfo, ClusterCommand, ClusterRejection};
 use tenfour_metadata_client::backup::{
     Backup, Catalogue, ChunkSealer, GroupSnapshot, SealError, chunk_bytes_max, chunk_stripe_id,
     stripe_id_with_shape,
@@ -87,12 +84,7 @@ impl Gateway {
 
     /// Returns the backups that the metadata service knows of.
     pub async fn list_backups(&self) -> Result<BackupCatalog, MetadataError> {
-        match self.metadata().cluster_query(ClusterQuery::Backups).await? {
-            ClusterResponse::Backups(backups) => Ok(backups),
-            _ => Err(MetadataError::Rejected(
-                "unexpected response type from the metadata service".to_owned(),
-            )),
-        }
+        self.metadata().cluster_query(queries::Backups).await
     }
 
     /// Allocates a unique backup number by committing `command`, which is `StartBackup` or

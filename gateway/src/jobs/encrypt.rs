@@ -1,35 +1,38 @@
 //! Encrypts the plaintext object versions of a bucket in place.
 //!
-//! Each version's data is rewritten as ciphertext. One metadata command then points the version at
-//! the new data, provided that the version has not changed since it was read. The command changes
-//! nothing else, so concurrent changes to tags, ACLs and locks are kept.
-//!
-//! An interrupted run leaves only uncommitted stripes, which are garbage collected. The next run
-//! skips versions that are already encrypted.
+//! The command that switches a version to its ciphertext changes nothing else, so concurrent changes
+//! to tags, ACLs and locks are kept. A later run skips the versions that are already encrypted.
 
+use super::rewrite::{RewriteUnit, SourceVersion};
 use crate::gateway::Gateway;
-use crate::memory::UserFlow;
 use crate::put::DurableData;
 use std::time::Duration;
+use tenfour_encryption::DataKey;
 use tenfour_kms::EncryptionRequest;
 use tenfour_metadata_client::api::IndexCommand;
+use tenfour_metadata_client::api::Part;
 use tenfour_metadata_client::api::index::{EncryptedCopy, VersionEntry, VersionListEntry};
-use tenfour_ops::copy::RelaySource;
+use tenfour_metadata_client::jobs::{JobKind, RateLimiter};
 use tenfour_ops::encryption::WriteEncryption;
 use tenfour_ops::encryption::bucket_default::DefaultEncryptionRule;
 use tenfour_ops::listing::{self, PageRequest};
 use tenfour_ops::requester::AccessRequest;
-use tenfour_ops::transfer::{AuthorizedBucket, ReadError, ReadRange};
-use tenfour_ops::{Backend as _, OpError, reading};
-use tenfour_types::level::ENCRYPT_IN_PLACE_LEVEL;
+use tenfour_ops::transfer::Authorize;
+use tenfour_ops::transfer::{ReadError, ReadRange};
+use tenfour_ops::{Backend as _, OpError};
+use tenfour_types::level::{ENCRYPT_IN_PLACE_LEVEL, STAGED_ENCRYPTION_LEVEL};
 use tenfour_types::limits::{LIST_KEYS_MAX, PUT_BYTES_MAX};
-use tenfour_types::{Checksum, ObjectKey, Scaled, VersionRef};
-use tokio::time::{Instant, sleep, sleep_until};
+use tenfour_types::{BucketId, ETag, Headers, PartRef, UploadId};
+use tenfour_types::{Scaled, VersionRef};
+use tokio::time::{Instant, sleep};
 
 /// Maximum number of attempts per version. Only transient errors are retried.
 const ATTEMPTS_MAX: u32 = 5;
 /// Delay before the second attempt. Doubles with each further attempt.
 const FIRST_BACKOFF: Duration = Duration::from_millis(500);
+
+/// How long a check for free space stays valid.
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Selects the objects to encrypt.
 #[derive(Clone, Debug, Default)]
@@ -40,6 +43,9 @@ pub struct EncryptionScope {
     pub start_after: Option<String>,
     /// Rate limit. `None` or 0 means unlimited.
     pub max_bytes_per_second: Option<u64>,
+    /// Larger multipart objects are staged in an upload, since the rows of their stripes may not fit
+    /// into one command. The default is 5 GiB.
+    pub single_commit_bytes_max: Option<u64>,
 }
 
 /// Progress of a run. The counts include current and noncurrent versions, but not delete markers.
@@ -76,7 +82,8 @@ impl Gateway {
             DefaultEncryptionRule::from_settings(&config.bucket_settings(bucket.id))
                 .unwrap_or_default()
                 .to_request();
-        let started_at = Instant::now();
+        let limiter = RateLimiter::new(scope.max_bytes_per_second.unwrap_or(0));
+        let mut next_space_check_at = Instant::now();
         let mut progress = EncryptionProgress::default();
         let page_request = PageRequest {
             prefix: scope.prefix.clone(),
@@ -103,8 +110,21 @@ impl Gateway {
                 if entry.attributes.is_marker {
                     continue;
                 }
+                if entry.attributes.encryption.is_none() {
+                    limiter.acquire(entry.size as usize).await;
+                    if Instant::now() >= next_space_check_at {
+                        self.require_space_to_encrypt().await?;
+                        next_space_check_at = Instant::now() + SPACE_CHECK_INTERVAL;
+                    }
+                }
                 let encrypt_result = self
-                    .encrypt_with_retries(access_request, &encryption_request, &entry)
+                    .encrypt_with_retries(
+                        access_request,
+                        bucket.id,
+                        &encryption_request,
+                        &entry,
+                        scope,
+                    )
                     .await;
                 match encrypt_result {
                     Ok(true) => {
@@ -115,22 +135,23 @@ impl Gateway {
                     Err(_) => progress.failed_versions += 1,
                 }
                 on_progress(&progress, &entry, encrypt_result.err());
-                if let Some(bytes_per_second) =
-                    scope.max_bytes_per_second.filter(|limit| *limit > 0)
-                {
-                    sleep_until(
-                        started_at
-                            + Duration::from_secs_f64(
-                                progress.encrypted_bytes as f64 / bytes_per_second as f64,
-                            ),
-                    )
-                    .await;
-                }
             }
             if is_last_page {
+                // The last version counts towards the rate too.
+                limiter.acquire(0).await;
                 return Ok(progress);
             }
         }
+    }
+
+    async fn require_space_to_encrypt(&self) -> Result<(), OpError> {
+        if self.has_space_for(JobKind::Encrypt).await? {
+            return Ok(());
+        }
+        Err(OpError::InvalidRequest(
+            "less than a fifth of the cluster's capacity is free, and the plaintext keeps its space until \
+             the next metadata backup: run `tenfour admin backup-metadata` or add disks, and then run this again".to_owned(),
+        ))
     }
 
     /// Encrypts one version, retrying after transient errors. Returns false if the version was
@@ -138,8 +159,10 @@ impl Gateway {
     async fn encrypt_with_retries(
         &self,
         access_request: &AccessRequest,
+        bucket: BucketId,
         encryption_request: &EncryptionRequest,
         entry: &VersionEntry,
+        scope: &EncryptionScope,
     ) -> Result<bool, OpError> {
         if entry.attributes.encryption.is_some() {
             return Ok(false);
@@ -148,7 +171,7 @@ impl Gateway {
         let mut backoff = FIRST_BACKOFF.scaled();
         loop {
             match self
-                .encrypt_version(access_request, encryption_request, entry)
+                .encrypt_version(access_request, bucket, encryption_request, entry, scope)
                 .await
             {
                 Err(error) if is_replaced_or_deleted(&error) => return Ok(false),
@@ -164,142 +187,156 @@ impl Gateway {
     async fn encrypt_version(
         &self,
         access_request: &AccessRequest,
+        bucket: BucketId,
         encryption_request: &EncryptionRequest,
         entry: &VersionEntry,
+        scope: &EncryptionScope,
     ) -> Result<bool, OpError> {
-        let key = ObjectKey::new(&entry.key)
-            .map_err(|error| OpError::InvalidRequest(error.to_string()))?;
-        let version_id = entry.attributes.id;
-        let version = if version_id.is_null() {
-            VersionRef::Null
-        } else {
-            VersionRef::Id(version_id)
-        };
+        let source = SourceVersion::new(bucket, &entry.key, entry.attributes.id)?;
         // Look the version up again. If it is the null version, it may have been overwritten since
         // it was listed, and the new data may already be encrypted.
-        let object_metadata = self
-            .get_version(access_request, &key, Some(version), ReadRange::Head)
+        let version = source.version_ref();
+        let object = self
+            .get_version(access_request, &source.key, Some(version), ReadRange::Head)
             .await?;
-        let plaintext_command_id = object_metadata.manifest.version;
-        if object_metadata.attributes.encryption.is_some() {
+        if object.attributes.encryption.is_some() {
             return Ok(false);
         }
-        // The commit carries the metadata rows of all new stripes, and must fit into one Raft log
-        // entry. That limits the size of the objects that can be encrypted.
-        if object_metadata.manifest.size > PUT_BYTES_MAX {
-            return Err(OpError::InvalidRequest(
-                "objects of more than 5 GiB cannot be encrypted in place".to_owned(),
-            ));
-        }
-
-        // Size and checksums of each part. Each part is written separately, because the metadata
-        // records the data's locations per part.
-        let mut parts: Vec<(u64, Vec<Checksum>)> = Vec::new();
-        let mut part_number_marker = 0;
-        let mut has_more_parts = object_metadata.part_count.is_some();
-        if !has_more_parts {
-            parts.push((
-                object_metadata.manifest.size,
-                object_metadata.manifest.checksums.clone(),
-            ));
-        }
-        while has_more_parts {
-            let source_version = (plaintext_command_id, object_metadata.attributes.id);
-            let part_page = reading::list_parts(
-                self,
-                access_request,
-                &key,
-                source_version,
-                part_number_marker,
-                LIST_KEYS_MAX as u32,
-            )
+        let size = object.manifest.size;
+        let source_manifest_version = object.manifest.version;
+        drop(object);
+        let units = self
+            .list_units(&source, source_manifest_version, size)
             .await?;
-            (part_number_marker, has_more_parts) = (
-                part_page
-                    .parts
-                    .last()
-                    .map_or(part_number_marker, |part| part.number),
-                part_page.has_more,
-            );
-            parts.extend(
-                part_page
-                    .parts
-                    .into_iter()
-                    .map(|part| (part.size, part.checksums)),
-            );
+        if units.is_empty() {
+            return Ok(false);
         }
-        drop(object_metadata);
 
         let write_encryption =
             WriteEncryption::new(self, access_request, Some(encryption_request.clone())).await?;
-        let encryption = write_encryption
+        let (encryption, data_key) = write_encryption
             .encryption_params()
+            .zip(write_encryption.data_key())
             .ok_or_else(|| OpError::unexpected_response("a data key request"))?;
         let authorizer = write_encryption.wrap_authorizer(access_request);
-        let authorization = self.authorize(&authorizer).await.map_err(ReadError::from)?;
-        let bucket = authorization.bucket.id;
-        let group_id = self.metadata().group_of(bucket, &key);
-        let mut written_data = DurableData::default();
-        let mut offset = 0;
-        for (size, checksums) in parts.into_iter().filter(|(size, _)| *size > 0) {
-            let range = ReadRange::From(offset, Some(offset + size));
-            offset += size;
-            let opened_object = self
-                .get_version(access_request, &key, Some(version), range)
-                .await?;
-            if opened_object.manifest.version != plaintext_command_id {
-                return Err(OpError::PreconditionFailed);
-            }
-            let mut relay_source = RelaySource::new(
-                Box::new(opened_object.body),
-                size,
-                checksums.iter().map(|checksum| checksum.kind).collect(),
-            );
-            let write_result = self
-                .write_stripes(
-                    group_id,
-                    UserFlow::default(),
-                    &mut write_encryption.attach_data_key(&mut relay_source),
-                )
-                .await;
-            let (summary, part_data) =
-                write_result.map_err(|error| relay_source.root_cause(error))?;
-            // Verify the checksums before committing. The commit frees the plaintext, which leaves
-            // the encrypted data as the only copy.
-            if summary.checksums != checksums {
-                return Err(OpError::ChecksumMismatch("checksum"));
-            }
-            written_data.append(part_data);
-        }
-
-        let DurableData {
-            stripe_tickets,
-            stripe_rows,
-            extents,
-            ..
-        } = written_data;
-        let encrypted_copy = EncryptedCopy {
-            source_manifest_version: plaintext_command_id,
+        let mut copy = EncryptedCopy {
+            source_manifest_version,
             encryption: encryption.clone(),
-            extents,
-            stripes: stripe_rows,
+            extents: Vec::new(),
+            stripes: Vec::new(),
         };
-        let build_command = |_: &AuthorizedBucket, _| IndexCommand::Encrypt {
+        if units.len() > 1 && size > scope.single_commit_bytes_max.unwrap_or(PUT_BYTES_MAX) {
+            self.encrypt_through_upload(&authorizer, &source, &units, data_key, copy)
+                .await?;
+            return Ok(true);
+        }
+        let mut data = DurableData::default();
+        for unit in &units {
+            let job = self.metadata().job(JobKind::Encrypt);
+            data.append(self.copy_unit(job, &source, unit, Some(data_key)).await?);
+        }
+        copy.extents = data.extents;
+        copy.stripes = data.stripe_rows;
+        let build_command = |_| IndexCommand::Encrypt {
+            bucket,
+            key: source.key.clone(),
+            version,
+            copy: copy.clone(),
+        };
+        self.commit_rewrite(&authorizer, &source, data.stripe_tickets, &build_command)
+            .await?;
+        Ok(true)
+    }
+
+    /// Stores the ciphertext as the parts of an upload, and then switches the version to them. A
+    /// crash leaves an incomplete upload behind.
+    async fn encrypt_through_upload(
+        &self,
+        authorizer: &dyn Authorize,
+        source: &SourceVersion,
+        units: &[RewriteUnit],
+        data_key: &DataKey,
+        copy: EncryptedCopy,
+    ) -> Result<(), OpError> {
+        self.metadata()
+            .require_level(STAGED_ENCRYPTION_LEVEL)
+            .await
+            .map_err(|error| OpError::InsufficientFeatureLevel(error.to_string()))?;
+        let bucket = source.bucket;
+        let key = &source.key;
+        let created_ms = tenfour_ops::now_ms();
+        let create = |_| IndexCommand::CreateUpload {
             bucket,
             key: key.clone(),
-            version,
-            copy: encrypted_copy.clone(),
+            headers: Headers::default(),
+            checksum: None,
+            created_ms,
         };
-        self.commit_with_stripes(
-            &authorizer,
-            authorization,
-            &key,
-            Some(bucket),
-            stripe_tickets,
-            build_command,
-        )
-        .await?;
-        Ok(true)
+        let upload = UploadId(
+            self.commit_rewrite(source, source, Vec::new(), &create)
+                .await?,
+        );
+        let stage_and_switch = async {
+            let mut parts = Vec::new();
+            for unit in units {
+                self.require_space_to_encrypt().await?;
+                let job = self.metadata().job(JobKind::Encrypt);
+                let data = self.copy_unit(job, source, unit, Some(data_key)).await?;
+                let number = unit.part.as_ref().map_or(1, |(number, _)| *number);
+                let put_part = |command_id| IndexCommand::PutPart {
+                    bucket,
+                    key: key.clone(),
+                    upload,
+                    // Only the extents are used. The object keeps its own ETags and checksums.
+                    part: Part {
+                        number,
+                        command_id,
+                        size: unit.size,
+                        etag: ETag {
+                            md5: [0; 16],
+                            parts: None,
+                        },
+                        checksums: Vec::new(),
+                        modified_ms: created_ms,
+                        extents: data.extents.clone(),
+                    },
+                    stripes: data.stripe_rows.clone(),
+                };
+                let version = self
+                    .commit_rewrite(source, source, data.stripe_tickets, &put_part)
+                    .await?;
+                parts.push(PartRef {
+                    number,
+                    version,
+                    bytes: unit.size,
+                });
+            }
+            let switch = |_| IndexCommand::EncryptFromUpload {
+                bucket,
+                key: key.clone(),
+                version: source.version_ref(),
+                copy: copy.clone(),
+                upload,
+                parts: parts.clone(),
+            };
+            self.commit_rewrite(authorizer, source, Vec::new(), &switch)
+                .await
+        };
+        let Err(error) = stage_and_switch.await else {
+            return Ok(());
+        };
+        let abort = |_| IndexCommand::AbortUpload {
+            bucket,
+            key: key.clone(),
+            upload,
+        };
+        if let Err(error) = self
+            .commit_rewrite(source, source, Vec::new(), &abort)
+            .await
+        {
+            tracing::warn!(key = key.as_str(), %error, "failed to abort the upload that staged an encrypted copy");
+        }
+        Err(error)
     }
 }
 

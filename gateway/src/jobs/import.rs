@@ -6,46 +6,34 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tenfour_metadata_client::api::index::{IMPORT_DOCUMENT, TOMBSTONES_DOCUMENT};
+use tenfour_metadata_client::jobs::{BackgroundTask, JobKind};
 use tenfour_remote::import::{Import, ImportSettings, clear_tombstones};
 use tenfour_types::{BucketId, Scaled as _};
-use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
 const ASSIGNMENT_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Delay before an import is retried after an outage of its source store or of this cluster.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// A background task, which stops when this is dropped.
-pub struct ImportTask(JoinHandle<()>);
-
-impl Drop for ImportTask {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
-
 impl Gateway {
-    /// Starts running the imports that are assigned to this gateway.
-    pub fn start_imports(&self) -> ImportTask {
-        let gateway = self.clone();
-        ImportTask(tokio::spawn(async move {
-            let mut tasks = BTreeMap::new();
-            let mut buckets_with_tombstones = BTreeSet::new();
-            let mut config_changes = gateway.metadata().watch_config();
-            loop {
-                gateway.update_import_tasks(&mut tasks);
-                gateway.clear_tombstones_of_deleted_buckets(&mut buckets_with_tombstones);
-                if config_changes.changed().await.is_err() {
-                    return;
-                }
+    /// Runs the imports that are assigned to this gateway.
+    pub(super) async fn run_imports(self) {
+        let mut tasks = BTreeMap::new();
+        let mut buckets_with_tombstones = BTreeSet::new();
+        let mut config_changes = self.metadata().watch_config();
+        loop {
+            self.update_import_tasks(&mut tasks);
+            self.clear_tombstones_of_deleted_buckets(&mut buckets_with_tombstones);
+            if config_changes.changed().await.is_err() {
+                return;
             }
-        }))
+        }
     }
 
     /// Keeps one task for each import, and replaces it when the import's settings change.
     fn update_import_tasks(
         &self,
-        tasks: &mut BTreeMap<BucketId, (Arc<ImportSettings>, ImportTask)>,
+        tasks: &mut BTreeMap<BucketId, (Arc<ImportSettings>, BackgroundTask)>,
     ) {
         let importing_buckets = self
             .metadata()
@@ -62,8 +50,10 @@ impl Gateway {
                 .get(&bucket_id)
                 .is_none_or(|(old_settings, _)| *old_settings != settings)
             {
-                let task = tokio::spawn(self.clone().run_import(import));
-                tasks.insert(bucket_id, (settings, ImportTask(task)));
+                let task = self.spawn_job(JobKind::Import, move |gateway| {
+                    gateway.run_import(import.clone())
+                });
+                tasks.insert(bucket_id, (settings, task));
             }
         }
     }

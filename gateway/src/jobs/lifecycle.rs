@@ -13,7 +13,6 @@ mod removal;
 mod round;
 
 use crate::gateway::Gateway;
-use crate::jobs::assignment::unexpected_response_error;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use removal::BucketWithRules;
@@ -21,12 +20,12 @@ use round::DailyScan;
 use std::time::Duration;
 use tenfour_metadata_client::MetadataError;
 use tenfour_metadata_client::api::index::{IMPORT_DOCUMENT, LifecycleScanProgress};
-use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
+use tenfour_metadata_client::api::queries;
+use tenfour_metadata_client::jobs::{BackgroundTask, JobKind};
 use tenfour_ops::lifecycle::{LifecycleRulesCache, round_down_to_midnight};
 use tenfour_types::{BucketId, MetaGroupId, Scaled};
 use thiserror::Error;
 use tokio::sync::Semaphore;
-use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
 /// How many times a day to check whether a scan is due. The resulting interval is clamped to
@@ -43,25 +42,18 @@ const TAKEOVER_TIMEOUT_RANGE: (Duration, Duration) =
 /// Maximum number of groups that one gateway scans at once.
 const CONCURRENT_SCANS_MAX: usize = 4;
 
-/// Handle to the background lifecycle task, which stops when this is dropped.
-pub struct LifecycleTask(JoinHandle<()>);
-
-impl Drop for LifecycleTask {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
-
 impl Gateway {
     /// Starts expiring objects in this gateway's share of the metadata groups.
-    pub fn start_lifecycle(&self) -> LifecycleTask {
-        let scanner = LifecycleScanner {
-            gateway: self.clone(),
-            day_length: self.state.lifecycle_day_length,
-            rules_cache: LifecycleRulesCache::default(),
-            scan_permits: Semaphore::new(CONCURRENT_SCANS_MAX),
-        };
-        LifecycleTask(tokio::spawn(async move { scanner.run().await }))
+    pub fn start_lifecycle(&self) -> BackgroundTask {
+        self.spawn_job(JobKind::Lifecycle, |gateway| async move {
+            let scanner = LifecycleScanner {
+                day_length: gateway.state.lifecycle_day_length,
+                gateway,
+                rules_cache: LifecycleRulesCache::default(),
+                scan_permits: Semaphore::new(CONCURRENT_SCANS_MAX),
+            };
+            scanner.run().await;
+        })
     }
 }
 
@@ -210,32 +202,24 @@ impl LifecycleScanner {
     }
 
     async fn read_cluster_time_ms(&self, group_id: MetaGroupId) -> Result<u64, MetadataError> {
-        match self
+        Ok(self
             .gateway
             .metadata()
-            .query(group_id, IndexQuery::Time)
+            .query(group_id, queries::Time)
             .await?
-            .response
-        {
-            IndexResponse::Time(now_ms) => Ok(now_ms),
-            _ => Err(unexpected_response_error()),
-        }
+            .response)
     }
 
     async fn read_progress(
         &self,
         group_id: MetaGroupId,
     ) -> Result<LifecycleScanProgress, MetadataError> {
-        match self
+        Ok(self
             .gateway
             .metadata()
-            .query(group_id, IndexQuery::Lifecycle)
+            .query(group_id, queries::Lifecycle)
             .await?
-            .response
-        {
-            IndexResponse::Lifecycle(progress) => Ok(progress),
-            _ => Err(unexpected_response_error()),
-        }
+            .response)
     }
 }
 

@@ -14,7 +14,7 @@ const LEVEL_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Gateway {
     /// Probes the links to the nodes, and reports the results. Never returns.
-    pub async fn report_links(&self) {
+    pub(super) async fn report_links(self) {
         while self.metadata().level() < LINK_PROBES_LEVEL {
             sleep(LEVEL_POLL_INTERVAL.scaled()).await;
         }

@@ -1,26 +1,70 @@
-//! The gateway's background jobs:
+//! The gateway's background jobs, which [`tenfour_metadata_client::jobs`] supervises:
 //!
 //! - `backup` backs up the metadata.
 //! - `delivery` sends bucket event notifications.
-//! - `encrypt` encrypts existing objects in place.
 //! - `import` copies buckets from other S3 stores.
 //! - `lifecycle` expires objects and uploads.
-//! - `repack` combines small objects into full stripes.
 //! - `link_reports` reports broken network links.
 //! - `replication` replicates buckets to other S3 stores.
-//! - `restripe` rewrites objects in the cluster's current erasure-coding layout.
+//! - `rewrite` copies objects into new stripes, under one of three policies: `repack` combines
+//!   small objects, `restripe` applies the cluster's current shape, and `encrypt` encrypts.
 //!
 //! The `assignment` module gives each metadata group's work to one live gateway.
 
 mod assignment;
 pub(crate) mod backup;
-pub(crate) mod delivery;
+mod delivery;
 pub mod encrypt;
-pub mod import;
-pub(crate) mod lifecycle;
+mod import;
+mod lifecycle;
 mod link_reports;
-pub(crate) mod repack;
+mod repack;
 mod replication;
 pub(crate) mod restripe;
+mod rewrite;
 
 pub use assignment::COMMAND_GATEWAY_SUFFIX;
+
+use crate::gateway::Gateway;
+use std::sync::Arc;
+use std::time::Duration;
+use tenfour_metadata_client::jobs::{BackgroundTask, JobKind};
+
+impl Gateway {
+    /// Starts all jobs, which run until the returned tasks are dropped. The arguments are those of
+    /// [`Self::schedule_backups`].
+    pub fn start_jobs(
+        &self,
+        backup_interval: Duration,
+        retention: Duration,
+    ) -> Vec<BackgroundTask> {
+        let has_automatic_backups = !backup_interval.is_zero();
+        vec![
+            self.schedule_backups(backup_interval, retention),
+            self.start_lifecycle(),
+            self.start_event_delivery(),
+            self.spawn_job(JobKind::Repack, move |gateway| {
+                gateway.repack_daily(has_automatic_backups)
+            }),
+            self.spawn_job(JobKind::Restripe, move |gateway| {
+                gateway.restripe_when_needed(has_automatic_backups)
+            }),
+            self.spawn_job(JobKind::Import, Self::run_imports),
+            self.spawn_job(JobKind::Replication, |gateway| {
+                tenfour_remote::replication::run(Arc::new(gateway))
+            }),
+            self.spawn_job(JobKind::Housekeeping, Self::report_links),
+        ]
+    }
+
+    fn spawn_job<F: Future<Output = ()> + Send + 'static>(
+        &self,
+        kind: JobKind,
+        run: impl Fn(Self) -> F + Send + 'static,
+    ) -> BackgroundTask {
+        let gateway = self.clone();
+        self.metadata()
+            .job(kind)
+            .spawn(move || run(gateway.clone()))
+    }
+}

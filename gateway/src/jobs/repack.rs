@@ -8,35 +8,25 @@
 //! Candidates of similar size are batched until a batch fills a stripe. Leftover candidates wait
 //! for the next day's scan. Repacking is skipped while the disks are nearly full, because it uses
 //! new space before it frees the old.
-//!
-//! Clients are unaffected. An object's metadata is switched to the new location only if the object
-//! has not moved since it was read. The old location stays readable for reads in progress. It is
-//! safe for two gateways to repack the same group.
 
-use crate::commit::{CommitError, QueryError};
+use super::rewrite::SourceVersion;
 use crate::gateway::Gateway;
-use crate::jobs::assignment::unexpected_response_error;
-use crate::pack::{PackHandle, PackedObject, SMALL_BYTES_MAX, SmallObject, fills_stripe};
+use crate::pack::{MEDIUM_BYTES_MAX, PackHandle, PackedObject, SmallObject, fills_stripe};
 use futures::StreamExt as _;
 use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tenfour_erasure::crc64;
-use tenfour_kms::KeyError;
 use tenfour_metadata_client::MetadataError;
-use tenfour_metadata_client::api::cluster::ClusterStatus;
+use tenfour_metadata_client::api::IndexCommand;
 use tenfour_metadata_client::api::index::{RepackCandidate, RepackPage};
-use tenfour_metadata_client::api::{
-    Bucket, ClusterQuery, ClusterResponse, Config, IndexCommand, IndexQuery, IndexResponse,
-};
+use tenfour_metadata_client::api::queries;
+use tenfour_metadata_client::jobs::JobKind;
+use tenfour_ops::OpError;
 use tenfour_ops::counters::increment;
-use tenfour_ops::transfer::{
-    AccessError, Authorize, AuthorizedBucket, BodyStream as _, ReadError, ReadRange, WriteError,
-};
+use tenfour_ops::transfer::{BodyStream as _, ReadRange, WriteError};
 use tenfour_types::level::REPACKING_LEVEL;
-use tenfour_types::{BucketId, Checksum, ChecksumKind, MetaGroupId, VersionRef};
-use thiserror::Error;
-use tokio::task::JoinHandle;
+use tenfour_types::{Checksum, ChecksumKind, MetaGroupId};
 use tokio::time::{Instant, sleep};
 
 /// The first scan starts one day divided by this number after the gateway starts.
@@ -49,90 +39,22 @@ const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of concurrent object reads.
 const CONCURRENT_READS_MAX: usize = 16;
 
-/// Repacking runs only while the free space exceeds the total capacity divided by this number.
-/// Repair applies the same threshold to each disk (`node/src/repair/spread.rs`).
-const MIN_FREE_DIVISOR: u64 = 16;
-
-/// Handle to the background repacking task, which stops when this is dropped.
-pub struct RepackTask(JoinHandle<()>);
-
-impl Drop for RepackTask {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
-
-/// Reason why an object was not repacked.
-#[derive(Debug, Error)]
-enum RepackError {
-    #[error(transparent)]
-    Read(#[from] ReadError),
-    #[error(transparent)]
-    Write(#[from] WriteError),
-    #[error(transparent)]
-    Key(#[from] KeyError),
-    #[error(transparent)]
-    Query(#[from] QueryError),
-    #[error(transparent)]
-    Commit(#[from] CommitError),
-    #[error("the object changed while it was being repacked")]
-    Changed,
-    #[error("the data that was read does not match the object's CRC-64 checksum")]
-    ChecksumMismatch,
-}
-
-/// Allows a background job any access to one bucket, as long as the bucket exists.
-pub(super) struct BackgroundJobAuthorizer(pub(super) BucketId);
-
-impl Authorize for BackgroundJobAuthorizer {
-    fn check(&self, config: &Config) -> Result<Bucket, AccessError> {
-        config
-            .bucket_by_id(self.0)
-            .cloned()
-            .ok_or(AccessError::NoSuchBucket)
-    }
-}
-
 impl Gateway {
-    /// Starts daily repacking of the metadata groups assigned to this gateway. `backup_interval` is
-    /// the interval of automatic metadata backups, or zero if they are disabled.
-    pub fn start_repacking(&self, backup_interval: Duration) -> RepackTask {
-        let gateway = self.clone();
+    /// Repacks the metadata groups that are assigned to this gateway, once a day.
+    pub(super) async fn repack_daily(self, has_automatic_backups: bool) {
         let day_length = self.state.lifecycle_day_length;
-        RepackTask(tokio::spawn(async move {
-            let mut delay = day_length / START_DELAY_DAY_DIVISOR;
-            loop {
-                sleep(delay).await;
-                delay = day_length;
-                for group_id in gateway.metadata().index_groups() {
-                    if let Err(error) = gateway
-                        .repack_if_allowed(group_id, !backup_interval.is_zero())
-                        .await
-                    {
-                        tracing::warn!(
-                            group = %group_id,
-                            %error,
-                            "failed to repack small objects into full stripes; will retry"
-                        );
-                    }
+        sleep(day_length / START_DELAY_DAY_DIVISOR).await;
+        loop {
+            for group_id in self.metadata().index_groups() {
+                if let Err(error) = self
+                    .repack_if_allowed(group_id, has_automatic_backups)
+                    .await
+                {
+                    tracing::warn!(group = %group_id, %error, "failed to repack small objects into full stripes; will retry");
                 }
             }
-        }))
-    }
-
-    /// Whether this gateway may move the metadata group's objects to other stripes. The group must
-    /// be assigned to this gateway.
-    ///
-    /// Moving is not allowed if a metadata backup exists but automatic backups are disabled,
-    /// because that backup may never be replaced. After a move, it would point to freed locations,
-    /// even for objects that no client has changed.
-    pub(super) async fn may_move_objects(
-        &self,
-        group_id: MetaGroupId,
-        has_automatic_backups: bool,
-    ) -> Result<bool, MetadataError> {
-        Ok(self.is_group_assigned(group_id).await?
-            && (has_automatic_backups || self.list_backups().await?.newest().is_none()))
+            sleep(day_length).await;
+        }
     }
 
     /// Repacks the metadata group if the feature level supports repacking and `may_move_objects`
@@ -161,7 +83,7 @@ impl Gateway {
         let mut moved_count = 0;
         loop {
             let started_at = Instant::now();
-            if self.is_cluster_nearly_full(MIN_FREE_DIVISOR).await? {
+            if !self.has_space_for(JobKind::Repack).await? {
                 tracing::warn!(
                     group = %group_id,
                     moved = moved_count,
@@ -170,16 +92,12 @@ impl Gateway {
                 );
                 return Ok(moved_count);
             }
-            let query = IndexQuery::Repackable {
+            let query = queries::Repackable {
                 after: page_cursor,
                 limit: ROWS_PER_PAGE,
-                bytes_max: SMALL_BYTES_MAX as u32,
+                bytes_max: MEDIUM_BYTES_MAX as u32,
             };
-            let IndexResponse::Repackable(page) =
-                self.metadata().query(group_id, query).await?.response
-            else {
-                return Err(unexpected_response_error());
-            };
+            let page = self.metadata().query(group_id, query).await?.response;
             let RepackPage {
                 candidates,
                 next_cursor: next_page_cursor,
@@ -207,22 +125,18 @@ impl Gateway {
         }
     }
 
-    /// Whether at most `1 / free_divisor` of the cluster's capacity is free. Background jobs then
-    /// leave the remaining space to client writes.
-    pub(super) async fn is_cluster_nearly_full(
-        &self,
-        free_divisor: u64,
-    ) -> Result<bool, MetadataError> {
-        match self.metadata().cluster_query(ClusterQuery::Status).await? {
-            ClusterResponse::Status(status) => Ok(is_nearly_full(&status, free_divisor)),
-            _ => Err(unexpected_response_error()),
-        }
-    }
-
     /// Writes a batch to one stripe, and returns the number of objects moved. Unreadable objects
     /// are skipped. If the remaining objects no longer fill a stripe, nothing is written and they
     /// stay in `batch`.
     async fn repack_batch(&self, group_id: MetaGroupId, batch: &mut Vec<RepackCandidate>) -> usize {
+        let batch_bytes = batch
+            .iter()
+            .map(|candidate| candidate.extent.bytes as usize)
+            .sum();
+        self.metadata()
+            .job(JobKind::Repack)
+            .throttle(batch_bytes)
+            .await;
         let reads = std::mem::take(batch)
             .into_iter()
             .map(|candidate| async move {
@@ -265,28 +179,10 @@ impl Gateway {
     async fn read_into_pack_buffer(
         &self,
         candidate: &RepackCandidate,
-    ) -> Result<SmallObject, RepackError> {
-        let authorizer = BackgroundJobAuthorizer(candidate.bucket);
-        let mut opened_object = self
-            .get_version(
-                &authorizer,
-                &candidate.key,
-                Some(version_ref_of(candidate)),
-                ReadRange::All,
-            )
+    ) -> Result<SmallObject, OpError> {
+        let (mut opened_object, data_key) = self
+            .open_source(&source_of(candidate), ReadRange::All)
             .await?;
-        let data_key = match opened_object.attributes.encryption.as_deref() {
-            Some(encryption) => Some(
-                self.state
-                    .key_manager
-                    .unwrap_data_key(&self.metadata().config(), encryption, None)
-                    .await?,
-            ),
-            None => None,
-        };
-        if let Some(data_key) = &data_key {
-            opened_object.body.set_data_key(data_key.clone());
-        }
         let size = opened_object.manifest.size;
         let mut small_object = self
             .packer
@@ -297,12 +193,12 @@ impl Gateway {
         while let Some(bytes) = opened_object.body.next().await.transpose()? {
             let (destination, remainder) = std::mem::take(&mut unfilled_bytes)
                 .split_at_mut_checked(bytes.len())
-                .ok_or(RepackError::Changed)?;
+                .ok_or(OpError::PreconditionFailed)?;
             destination.copy_from_slice(&bytes);
             unfilled_bytes = remainder;
         }
         if !unfilled_bytes.is_empty() {
-            return Err(RepackError::Changed);
+            return Err(OpError::PreconditionFailed);
         }
         // The read verified the data, but the data could have been corrupted in memory since then.
         // Check the object's checksum before writing to the new stripe.
@@ -315,7 +211,7 @@ impl Gateway {
         &self,
         candidate: &RepackCandidate,
         pack_handle: PackHandle,
-    ) -> Result<(), RepackError> {
+    ) -> Result<(), OpError> {
         let PackedObject {
             stripe_ticket,
             stripe_row,
@@ -323,60 +219,36 @@ impl Gateway {
             batch: _batch,
             ..
         } = pack_handle.wait_until_durable().await?;
-        let authorizer = BackgroundJobAuthorizer(candidate.bucket);
-        let authorization = self.authorize(&authorizer).await?;
-        let build_command = |bucket: &AuthorizedBucket, _| IndexCommand::Repack {
-            bucket: bucket.id,
+        let source = source_of(candidate);
+        let build_command = |_| IndexCommand::Repack {
+            bucket: candidate.bucket,
             key: candidate.key.clone(),
-            version: version_ref_of(candidate),
+            version: source.version_ref(),
             old_extents: vec![candidate.extent],
             new_extents: vec![extent],
             stripes: vec![stripe_row.clone()],
         };
-        let expected_bucket_id = Some(candidate.bucket);
-        self.commit_with_stripes(
-            &authorizer,
-            authorization,
-            &candidate.key,
-            expected_bucket_id,
-            vec![stripe_ticket],
-            build_command,
-        )
-        .await?;
+        self.commit_rewrite(&source, &source, vec![stripe_ticket], &build_command)
+            .await?;
         increment(&self.counters().repacked_objects);
         Ok(())
     }
 }
 
-fn is_nearly_full(status: &ClusterStatus, free_divisor: u64) -> bool {
-    let disk_statuses = status.disks.values().flatten();
-    let writable_disks = disk_statuses.filter(|disk_status| {
-        disk_status.healthy && status.map.accepts_substitute_shards(disk_status.disk)
-    });
-    let (used_bytes, capacity_bytes) =
-        writable_disks.fold((0_u64, 0_u64), |(used, capacity), disk_status| {
-            (
-                used.saturating_add(disk_status.used_bytes),
-                capacity.saturating_add(disk_status.capacity_bytes),
-            )
-        });
-    capacity_bytes > 0 && capacity_bytes.saturating_sub(used_bytes) <= capacity_bytes / free_divisor
-}
-
 /// Checks `bytes` against the object's CRC-64 checksum, if it has one.
-fn verify_crc64(checksums: &[Checksum], bytes: &[u8]) -> Result<(), RepackError> {
+fn verify_crc64(checksums: &[Checksum], bytes: &[u8]) -> Result<(), OpError> {
     let checksum = checksums
         .iter()
         .find(|checksum| checksum.kind == ChecksumKind::Crc64Nvme);
     if checksum.is_none_or(|checksum| checksum.value == crc64(bytes).to_be_bytes()) {
         Ok(())
     } else {
-        Err(RepackError::ChecksumMismatch)
+        Err(OpError::ChecksumMismatch("CRC-64"))
     }
 }
 
-fn log_skipped(candidate: &RepackCandidate, error: &RepackError) {
-    if matches!(error, RepackError::ChecksumMismatch) {
+fn log_skipped(candidate: &RepackCandidate, error: &OpError) {
+    if matches!(error, OpError::ChecksumMismatch(_)) {
         tracing::warn!(
             bucket_id = candidate.bucket.0,
             key = candidate.key.as_str(),
@@ -392,21 +264,17 @@ fn log_skipped(candidate: &RepackCandidate, error: &RepackError) {
     }
 }
 
-fn version_ref_of(candidate: &RepackCandidate) -> VersionRef {
-    if candidate.version_id.is_null() {
-        VersionRef::Null
-    } else {
-        VersionRef::Id(candidate.version_id)
+fn source_of(candidate: &RepackCandidate) -> SourceVersion {
+    SourceVersion {
+        bucket: candidate.bucket,
+        key: candidate.key.clone(),
+        id: candidate.version_id,
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::sync::Arc;
-    use tenfour_placement::{ClusterMap, Disk, DiskState, Node, NodeState};
-    use tenfour_types::shard_service::DiskStatus;
-    use tenfour_types::{DiskId, NodeId};
 
     #[test]
     fn corrupt_data_is_a_checksum_mismatch() {
@@ -418,60 +286,8 @@ mod tests {
         assert!(matches!(verify_crc64(&checksums, b"data"), Ok(())));
         assert!(matches!(
             verify_crc64(&checksums, b"date"),
-            Err(RepackError::ChecksumMismatch)
+            Err(OpError::ChecksumMismatch("CRC-64"))
         ));
         assert!(matches!(verify_crc64(&[], b"date"), Ok(())));
-    }
-
-    #[test]
-    fn repacking_stops_when_at_most_a_sixteenth_is_free() {
-        let node = NodeId(1);
-        let disk_id = DiskId(1);
-        let is_nearly_full_at = |used_bytes, healthy| {
-            let mut map = ClusterMap::default();
-            let state = NodeState::Up;
-            map.nodes.insert(
-                node,
-                Node {
-                    endpoints: Vec::new(),
-                    rack: String::new(),
-                    state,
-                },
-            );
-            map.disks.insert(
-                disk_id,
-                Disk {
-                    node,
-                    weight: 1,
-                    state: DiskState::Up,
-                },
-            );
-            let disk = disk_id;
-            let capacity_bytes = 1600;
-            let disk_status = DiskStatus {
-                disk,
-                healthy,
-                shards: 0,
-                used_bytes,
-                capacity_bytes,
-                flushes: 0,
-            };
-            let map = Arc::new(map);
-            let disks = [(node, vec![disk_status])].into();
-            is_nearly_full(
-                &ClusterStatus {
-                    map,
-                    disks,
-                    ..ClusterStatus::default()
-                },
-                MIN_FREE_DIVISOR,
-            )
-        };
-        assert!(is_nearly_full_at(1500, true) && !is_nearly_full_at(1499, true));
-        assert!(
-            !is_nearly_full_at(1600, false),
-            "an unhealthy disk must be ignored, since its usage is unknown"
-        );
-        assert!(!is_nearly_full(&ClusterStatus::default(), MIN_FREE_DIVISOR));
     }
 }

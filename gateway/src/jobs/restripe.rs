@@ -6,44 +6,30 @@
 //!   before the cluster grew. Small objects are not widened, since they are narrow by design.
 //!
 //! A pass is one scan of a metadata group's object versions, done by the gateway assigned to that
-//! group. The gateway copies each affected object, or each of its parts, into new stripes. One
-//! metadata command then points the version at the new stripes, so clients see no change. An
-//! interrupted copy leaves only garbage. It is safe for two gateways to restripe the same group.
+//! group. The gateway rewrites each affected object, or each of its parts.
 //!
 //! SSE-C objects are not restriped. Ciphertext is bound to its stripe, and the gateway lacks the
 //! key to re-encrypt it.
 
-use super::assignment::unexpected_response_error;
-use super::repack::BackgroundJobAuthorizer;
+use super::rewrite::{RewriteUnit, SourceVersion};
 use crate::fanout::write_shape;
 use crate::gateway::Gateway;
-use crate::memory::UserFlow;
 use crate::pack::SMALL_BYTES_MAX;
-use crate::put::DurableData;
 use futures::StreamExt as _;
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tenfour_encryption::DataKey;
 use tenfour_metadata_client::MetadataError;
 use tenfour_metadata_client::api::index::{
     ListVersionsRequest, RestripedCopy, STRIPES_MAX, Segment, ShapeCounts, VersionEntry,
     VersionListEntry,
 };
-use tenfour_metadata_client::api::{Envelope, IndexCommand, IndexQuery, IndexResponse};
+use tenfour_metadata_client::api::queries;
+use tenfour_metadata_client::api::{Envelope, IndexCommand};
+use tenfour_metadata_client::jobs::JobKind;
 use tenfour_ops::OpError;
-use tenfour_ops::copy::RelaySource;
-use tenfour_ops::transfer::{
-    AuthorizedBucket, BodyStream as _, BodySummary, ComputedDigests, ObjectSource, ReadError,
-    ReadRange, SourceError,
-};
 use tenfour_placement::{ClusterMap, NodeState};
-use tenfour_types::limits::LIST_KEYS_MAX;
-use tenfour_types::{
-    BucketId, Checksum, CommandId, ConfigVersion, EncryptionKind, LeaseId, MetaGroupId, ObjectKey,
-    Scaled, Shape, VersionRef,
-};
-use tokio::task::JoinHandle;
+use tenfour_types::{BucketId, EncryptionKind, MetaGroupId, Scaled, Shape, VersionRef};
 use tokio::time::{Instant, sleep};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -59,19 +45,6 @@ const VERSIONS_PER_PAGE: u32 = 128;
 /// Maximum number of small objects that are copied concurrently. Concurrent copies let them share
 /// stripes.
 const CONCURRENT_SMALL_COPIES_MAX: usize = 16;
-/// Restriping runs only while the free space exceeds the total capacity divided by this number. It
-/// needs the space because the old stripes are retained until the next metadata backup. `tenfour
-/// status` warns of low space at the same threshold.
-const MIN_FREE_DIVISOR: u64 = 5;
-
-/// Handle to the background restriping task, which stops when this is dropped.
-pub struct RestripeTask(JoinHandle<()>);
-
-impl Drop for RestripeTask {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
 
 /// The result of a pass over a metadata group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -93,66 +66,37 @@ enum VersionOutcome {
     SkippedSseC,
 }
 
-/// A version that may need restriping.
-struct CandidateVersion<'a> {
-    bucket_id: BucketId,
-    key: ObjectKey,
-    entry: &'a VersionEntry,
-}
-
-impl CandidateVersion<'_> {
-    fn version_ref(&self) -> VersionRef {
-        match self.entry.attributes.id {
-            id if id.is_null() => VersionRef::Null,
-            id => VersionRef::Id(id),
-        }
-    }
-}
-
-/// One part of a multipart object, or a whole single-part object.
-struct RestripeUnit {
-    part_number: Option<u32>,
-    offset: u64,
-    size: u64,
-    checksums: Vec<Checksum>,
-}
-
 impl Gateway {
-    /// Starts restriping the metadata groups assigned to this gateway whenever they need it.
-    /// `backup_interval` is the interval of automatic metadata backups, or zero if they are
-    /// disabled.
-    pub fn start_restriping(&self, backup_interval: Duration) -> RestripeTask {
-        let gateway = self.clone();
-        RestripeTask(tokio::spawn(async move {
-            let mut next_pass_times = BTreeMap::new();
-            loop {
-                sleep(POLL_INTERVAL.scaled()).await;
-                let shape = gateway.metadata().map().shape();
-                next_pass_times.retain(|(_, pass_shape), _| *pass_shape == shape);
-                // Gateways are writing narrow stripes. Widen them as soon as the nodes are back.
-                let is_narrowed = write_shape(&gateway.state) < shape;
-                for group_id in gateway.metadata().index_groups() {
-                    // Large clusters seldom have narrow stripes, and finding them takes a scan. So
-                    // a gateway does not look for them whenever it starts.
-                    let first_pass_at = (shape == Shape::FULL)
-                        .then(|| Instant::now() + gateway.state.lifecycle_day_length);
-                    let next_pass_at = next_pass_times
-                        .entry((group_id, shape))
-                        .or_insert(first_pass_at);
-                    if is_narrowed {
-                        *next_pass_at = next_pass_at.map(|_| Instant::now());
-                        continue;
-                    }
-                    let result = gateway
-                        .restripe_if_due(group_id, shape, next_pass_at, !backup_interval.is_zero())
-                        .await;
-                    if let Err(error) = result {
-                        tracing::warn!(group = %group_id, %error, "failed to rewrite objects in the cluster's current stripe shape \
+    /// Restripes the metadata groups that are assigned to this gateway, whenever they need it.
+    pub(super) async fn restripe_when_needed(self, has_automatic_backups: bool) {
+        let mut next_pass_times = BTreeMap::new();
+        loop {
+            sleep(POLL_INTERVAL.scaled()).await;
+            let shape = self.metadata().map().shape();
+            next_pass_times.retain(|(_, pass_shape), _| *pass_shape == shape);
+            // Gateways are writing narrow stripes. Widen them as soon as the nodes are back.
+            let is_narrowed = write_shape(&self.state) < shape;
+            for group_id in self.metadata().index_groups() {
+                // Large clusters seldom have narrow stripes, and finding them takes a scan. So
+                // a gateway does not look for them whenever it starts.
+                let first_pass_at = (shape == Shape::FULL)
+                    .then(|| Instant::now() + self.state.lifecycle_day_length);
+                let next_pass_at = next_pass_times
+                    .entry((group_id, shape))
+                    .or_insert(first_pass_at);
+                if is_narrowed {
+                    *next_pass_at = next_pass_at.map(|_| Instant::now());
+                    continue;
+                }
+                let result = self
+                    .restripe_if_due(group_id, shape, next_pass_at, has_automatic_backups)
+                    .await;
+                if let Err(error) = result {
+                    tracing::warn!(group = %group_id, %error, "failed to rewrite objects in the cluster's current stripe shape \
                              (restriping); will retry");
-                    }
                 }
             }
-        }))
+        }
     }
 
     /// Restripes the metadata group if a pass is due and the group has stripes of the wrong shape.
@@ -214,15 +158,11 @@ impl Gateway {
         let mut after = None;
         loop {
             let started_at = Instant::now();
-            let query = IndexQuery::Stripes {
+            let query = queries::Stripes {
                 after,
                 limit: STRIPES_MAX as u32,
             };
-            let IndexResponse::Stripes(rows) =
-                self.metadata().query(group_id, query).await?.response
-            else {
-                return Err(unexpected_response_error());
-            };
+            let rows = self.metadata().query(group_id, query).await?.response;
             let has_narrow_stripe = rows
                 .iter()
                 .any(|row| row.shape() < shape && row.live_bytes as usize > SMALL_BYTES_MAX);
@@ -238,15 +178,11 @@ impl Gateway {
         &self,
         group_id: MetaGroupId,
     ) -> Result<Option<ShapeCounts>, MetadataError> {
-        match self
+        Ok(self
             .metadata()
-            .query(group_id, IndexQuery::Shapes)
+            .query(group_id, queries::Shapes)
             .await?
-            .response
-        {
-            IndexResponse::Shapes(counts) => Ok(counts),
-            _ => Err(unexpected_response_error()),
-        }
+            .response)
     }
 
     /// Sends `CountShapes` commands until the metadata group has counted all its stripes.
@@ -261,16 +197,9 @@ impl Gateway {
         loop {
             let started_at = Instant::now();
             let shape_counts = self.query_shape_counts(group_id).await?;
-            let envelope = Envelope {
-                id: CommandId {
-                    lease: LeaseId(0),
-                    sequence: 0,
-                },
-                config_version: ConfigVersion(u64::MAX),
-                command: IndexCommand::CountShapes {
-                    limit: STRIPES_PER_COUNT_COMMAND,
-                },
-            };
+            let envelope = Envelope::without_lease(IndexCommand::CountShapes {
+                limit: STRIPES_PER_COUNT_COMMAND,
+            });
             let reply = self.metadata().commit(group_id, envelope).await?;
             reply.map_err(|rejection| MetadataError::Rejected(rejection.to_string()))?;
             match shape_counts {
@@ -305,12 +234,8 @@ impl Gateway {
                     limit: VERSIONS_PER_PAGE,
                     with_tags: false,
                 };
-                let query = IndexQuery::Versions(request);
-                let IndexResponse::Versions(page) =
-                    self.metadata().query(group_id, query).await?.response
-                else {
-                    return Err(unexpected_response_error());
-                };
+                let query = queries::Versions(request);
+                let page = self.metadata().query(group_id, query).await?.response;
                 let mut entries = Vec::new();
                 for entry in page.entries {
                     if let VersionListEntry::Version(entry) = entry {
@@ -346,11 +271,11 @@ impl Gateway {
         Ok(map.shape() == shape
             && write_shape(&self.state) == shape
             && is_cluster_stable(&map)
-            && !self.is_cluster_nearly_full(MIN_FREE_DIVISOR).await?)
+            && self.has_space_for(JobKind::Restripe).await?)
     }
 
-    /// Restripes versions concurrently, and then pauses for as long as that took, so that
-    /// restriping runs only half of the time.
+    /// Restripes versions concurrently. Unless an operator has set a limit, then pauses for as long as
+    /// that took, so that restriping runs only half of the time.
     async fn restripe_batch(
         &self,
         bucket_id: BucketId,
@@ -375,7 +300,14 @@ impl Gateway {
                 Err(_) => pass_result.failed_versions += 1,
             }
         }
-        sleep(started_at.elapsed()).await;
+        if self
+            .metadata()
+            .job(JobKind::Restripe)
+            .operator_limit()
+            .is_none()
+        {
+            sleep(started_at.elapsed()).await;
+        }
     }
 
     async fn restripe_version(
@@ -384,23 +316,34 @@ impl Gateway {
         entry: &VersionEntry,
         shape: Shape,
     ) -> Result<VersionOutcome, OpError> {
-        let key = ObjectKey::new(&entry.key)
-            .map_err(|error| OpError::InvalidRequest(error.to_string()))?;
-        let candidate = CandidateVersion {
-            bucket_id: bucket,
-            key,
-            entry,
-        };
+        let source = SourceVersion::new(bucket, &entry.key, entry.attributes.id)?;
         let mut outcome = VersionOutcome::Unchanged;
-        for unit in self.list_units(&candidate).await? {
-            if !self.needs_restriping(&candidate, &unit, shape).await? {
+        for unit in self
+            .list_units(&source, entry.command_id, entry.size)
+            .await?
+        {
+            if !self.needs_restriping(&source, &unit, shape).await? {
                 continue;
             }
             let encryption = entry.attributes.encryption.as_deref();
             if encryption.is_some_and(|encryption| encryption.kind == EncryptionKind::Customer) {
                 return Ok(VersionOutcome::SkippedSseC);
             }
-            self.restripe_unit(&candidate, unit).await?;
+            let job = self.metadata().job(JobKind::Restripe);
+            let data = self.copy_unit(job, &source, &unit, None).await?;
+            let build_command = |_| IndexCommand::Restripe {
+                bucket,
+                key: source.key.clone(),
+                version: source.version_ref(),
+                copy: RestripedCopy {
+                    source_manifest_version: entry.command_id,
+                    part_number: unit.part.as_ref().map(|(number, _)| *number),
+                    extents: data.extents.clone(),
+                    stripes: data.stripe_rows.clone(),
+                },
+            };
+            self.commit_rewrite(&source, &source, data.stripe_tickets, &build_command)
+                .await?;
             outcome = VersionOutcome::Restriped;
         }
         Ok(outcome)
@@ -409,8 +352,8 @@ impl Gateway {
     /// Whether one of the unit's stripes is wider than `shape`, or narrower for no good reason.
     async fn needs_restriping(
         &self,
-        candidate: &CandidateVersion<'_>,
-        unit: &RestripeUnit,
+        source: &SourceVersion,
+        unit: &RewriteUnit,
         shape: Shape,
     ) -> Result<bool, MetadataError> {
         let is_small = unit.size <= SMALL_BYTES_MAX as u64;
@@ -421,19 +364,18 @@ impl Gateway {
         };
         let mut offset = unit.offset;
         while offset < unit.offset + unit.size {
-            let query = IndexQuery::VersionSegments {
-                bucket: candidate.bucket_id,
-                key: candidate.key.clone(),
-                version_command_id: candidate.entry.command_id,
-                version_id: candidate.entry.attributes.id,
+            let query = queries::VersionSegments {
+                bucket: source.bucket,
+                key: source.key.clone(),
+                version_command_id: unit.manifest_version,
+                version_id: source.id,
                 range: (offset, unit.offset + unit.size),
             };
-            let IndexResponse::Segments(segments) =
-                self.query_owning_group(candidate, query).await?
-            else {
-                return Err(unexpected_response_error());
-            };
-            let segments = segments.unwrap_or_default();
+            let response = self
+                .metadata()
+                .query(self.group_of_source(source), query)
+                .await?;
+            let segments = response.response.unwrap_or_default();
             if segments.iter().any(has_wrong_shape) {
                 return Ok(true);
             }
@@ -443,151 +385,6 @@ impl Gateway {
             offset = last_segment.object_offset + u64::from(last_segment.extent.bytes);
         }
         Ok(false)
-    }
-
-    async fn query_owning_group(
-        &self,
-        candidate: &CandidateVersion<'_>,
-        query: IndexQuery,
-    ) -> Result<IndexResponse, MetadataError> {
-        let group_id = self
-            .metadata()
-            .group_of(candidate.bucket_id, &candidate.key);
-        Ok(self.metadata().query(group_id, query).await?.response)
-    }
-
-    /// Returns one unit per part, or one unit for a single-part object. Returns no units if the
-    /// version has been replaced.
-    async fn list_units(
-        &self,
-        candidate: &CandidateVersion<'_>,
-    ) -> Result<Vec<RestripeUnit>, MetadataError> {
-        let CandidateVersion {
-            bucket_id,
-            key,
-            entry,
-        } = candidate;
-        let mut units = Vec::<RestripeUnit>::new();
-        loop {
-            let query = IndexQuery::ObjectParts {
-                bucket: *bucket_id,
-                key: key.clone(),
-                version_command_id: entry.command_id,
-                version_id: entry.attributes.id,
-                after_part_number: units.last().and_then(|unit| unit.part_number).unwrap_or(0),
-                limit: LIST_KEYS_MAX as u32,
-            };
-            let page = match self.query_owning_group(candidate, query).await? {
-                IndexResponse::ObjectParts(Some(page)) => page,
-                IndexResponse::ObjectParts(None) => return Ok(Vec::new()),
-                _ => return Err(unexpected_response_error()),
-            };
-            for part in page.parts {
-                units.push(RestripeUnit {
-                    part_number: Some(part.number),
-                    offset: units.last().map_or(0, |unit| unit.offset + unit.size),
-                    size: part.size,
-                    checksums: part.checksums,
-                });
-            }
-            if units.is_empty() {
-                units.push(RestripeUnit {
-                    part_number: None,
-                    offset: 0,
-                    size: entry.size,
-                    checksums: Vec::new(),
-                });
-            }
-            if !page.has_more {
-                return Ok(units);
-            }
-        }
-    }
-
-    async fn restripe_unit(
-        &self,
-        candidate: &CandidateVersion<'_>,
-        unit: RestripeUnit,
-    ) -> Result<(), OpError> {
-        let CandidateVersion {
-            bucket_id,
-            key,
-            entry,
-        } = candidate;
-        let version_ref = candidate.version_ref();
-        let authorizer = BackgroundJobAuthorizer(*bucket_id);
-        let range = ReadRange::From(unit.offset, Some(unit.offset + unit.size));
-        let mut opened_object = self
-            .get_version(&authorizer, key, Some(version_ref), range)
-            .await?;
-        if opened_object.manifest.version != entry.command_id {
-            return Err(OpError::PreconditionFailed);
-        }
-        let mut data_key = None;
-        if let Some(encryption) = opened_object.attributes.encryption.as_deref() {
-            let config = self.metadata().config();
-            let unwrapped_key = self
-                .state
-                .key_manager
-                .unwrap_data_key(&config, encryption, None)
-                .await?;
-            opened_object.body.set_data_key(unwrapped_key.clone());
-            data_key = Some(unwrapped_key);
-        }
-        let checksums = match unit.part_number {
-            Some(_) => unit.checksums,
-            None => opened_object.manifest.checksums.clone(),
-        };
-        let checksum_kinds = checksums.iter().map(|checksum| checksum.kind).collect();
-        let relay_source =
-            RelaySource::new(Box::new(opened_object.body), unit.size, checksum_kinds);
-        let mut source = RestripeSource {
-            relay_source,
-            data_key,
-        };
-        let write_result = self
-            .write_stripes(
-                self.metadata().group_of(*bucket_id, key),
-                UserFlow::default(),
-                &mut source,
-            )
-            .await;
-        let (summary, written_data) =
-            write_result.map_err(|error| source.relay_source.root_cause(error))?;
-        // Verify the checksums before committing, because the commit frees the original data.
-        if summary.checksums != checksums {
-            return Err(OpError::ChecksumMismatch("checksum"));
-        }
-        let DurableData {
-            stripe_tickets,
-            stripe_rows,
-            extents,
-            batch: _batch,
-            ..
-        } = written_data;
-        let restriped_copy = RestripedCopy {
-            source_manifest_version: entry.command_id,
-            part_number: unit.part_number,
-            extents,
-            stripes: stripe_rows,
-        };
-        let build_command = |_: &AuthorizedBucket, _| IndexCommand::Restripe {
-            bucket: *bucket_id,
-            key: key.clone(),
-            version: version_ref,
-            copy: restriped_copy.clone(),
-        };
-        let authorization = self.authorize(&authorizer).await.map_err(ReadError::from)?;
-        self.commit_with_stripes(
-            &authorizer,
-            authorization,
-            key,
-            Some(*bucket_id),
-            stripe_tickets,
-            build_command,
-        )
-        .await?;
-        Ok(())
     }
 }
 
@@ -603,39 +400,4 @@ fn is_cluster_stable(map: &ClusterMap) -> bool {
             .current_tolerance(map.shape())
             .is_some_and(|tolerance| tolerance.node_losses >= map.intended_node_tolerance())
         && map.healthy_group_count() == map.groups.len()
-}
-
-/// An object's data as the source of a rewrite. An encrypted object is re-encrypted with its
-/// existing data key.
-struct RestripeSource {
-    relay_source: RelaySource,
-    data_key: Option<DataKey>,
-}
-
-#[async_trait::async_trait]
-impl ObjectSource for RestripeSource {
-    fn size(&self) -> u64 {
-        self.relay_source.size()
-    }
-
-    async fn read(&mut self, buffer: &mut [u8]) -> Result<usize, SourceError> {
-        self.relay_source.read(buffer).await
-    }
-
-    fn wants_crc64(&self) -> bool {
-        self.relay_source.wants_crc64()
-    }
-
-    /// Returns true only to skip the MD5 computation. The object keeps its existing ETag.
-    fn needs_random_etag(&self) -> bool {
-        true
-    }
-
-    fn data_key(&self) -> Option<&DataKey> {
-        self.data_key.as_ref()
-    }
-
-    async fn finish(&mut self, digests: ComputedDigests) -> Result<BodySummary, SourceError> {
-        self.relay_source.finish(digests).await
-    }
 }

@@ -1,5 +1,5 @@
-//! A pool of ordinary (not RDMA-registered) buffers, which hold plaintext before encryption and
-//! after decryption. Buffers are reused because new memory must be faulted in and zeroed. That can
+//! A pool of ordinary (not RDMA-registered) buffers, for plaintext, cached pages and
+//! reconstructed shards. Buffers are reused because new memory must be faulted in and zeroed. That can
 //! cost half as much as the encryption itself.
 //!
 //! Invariant: a buffer exposes only the bytes that its current owner has marked as filled, because
@@ -37,27 +37,27 @@ impl BufferPool {
         }
     }
 
+    /// Returns the capacity of the buffer that a pool of `buffer_bytes` gives for `bytes`.
+    pub(crate) fn capacity_for(buffer_bytes: usize, bytes: usize) -> usize {
+        if (buffer_bytes * 3 / 4..=buffer_bytes).contains(&bytes) {
+            buffer_bytes
+        } else {
+            bytes
+        }
+    }
+
     /// Returns an empty buffer with a capacity of at least `bytes`.
     ///
     /// The pool is used only if `bytes` is between 75% and 100% of `buffer_bytes`. Any other size
     /// is allocated exactly, so that a small, long-lived result does not occupy a whole pooled
     /// buffer.
     pub(crate) fn take(&self, bytes: usize) -> PooledBuffer {
-        let is_poolable = (self.buffer_bytes * 3 / 4..=self.buffer_bytes).contains(&bytes);
+        let capacity = Self::capacity_for(self.buffer_bytes, bytes);
+        let is_poolable = capacity == self.buffer_bytes;
         let idle_buffer = is_poolable
             .then(|| self.idle_buffers.lock().pop_back())
             .flatten();
-        let storage = idle_buffer.unwrap_or_else(|| {
-            vec![
-                0;
-                if is_poolable {
-                    self.buffer_bytes
-                } else {
-                    bytes
-                }
-            ]
-            .into()
-        });
+        let storage = idle_buffer.unwrap_or_else(|| vec![0; capacity].into());
         PooledBuffer {
             storage,
             filled_bytes: 0,

@@ -10,10 +10,11 @@
 
 use super::dormancy::Dormancy;
 use super::link::{Link, StoreResponse};
+use super::slots::NodeSlots;
 use super::wait_queue::WaitQueue;
 use super::{Inbox, NodeError};
 use parking_lot::Mutex;
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
 use std::sync::Arc;
 use tenfour_rdma::{Frozen, Provider, Remote};
 use tenfour_types::{DiskId, NodeId};
@@ -27,22 +28,29 @@ pub(crate) struct CreditPool {
 #[derive(Default)]
 struct CreditTable {
     credits_by_node: HashMap<NodeId, NodeCredits>,
-    /// Requests that are waiting for credits. Each stripe that is being written has at most one
+    /// Requests that are waiting for credits, with the size of their records. Each stripe that is being written has at most one
     /// request here.
-    queue: WaitQueue<oneshot::Sender<Vec<Credit>>>,
+    queue: WaitQueue<(usize, oneshot::Sender<Vec<Credit>>)>,
 }
 
 struct NodeCredits {
     connection_state: ConnectionState,
-    /// Number of slots that the node offered on its most recent connection.
-    slot_count: usize,
-    /// The number and remote memory address of each free slot.
-    ///
-    /// Slots are used in FIFO order, for compatibility with nodes that run an older release. Such a
-    /// node revokes access to a slot that has been unused for 7 days. It then closes the connection
-    /// if the slot is written to. Rotating through the slots prevents this, as long as every slot
-    /// gets written within those 7 days.
-    free_slots: VecDeque<(u16, Remote)>,
+    slots: NodeSlots,
+}
+
+impl NodeCredits {
+    /// Sends the messages about loans. Those that find the send queue full stay for the next call.
+    fn flush_outbox(&mut self) {
+        if let ConnectionState::Connected(link) = &self.connection_state {
+            let sent_count = self
+                .slots
+                .outbox
+                .iter()
+                .take_while(|message| link.try_send(message))
+                .count();
+            self.slots.outbox.drain(..sent_count);
+        }
+    }
 }
 
 enum ConnectionState {
@@ -80,6 +88,7 @@ impl CreditPool {
     pub(crate) async fn acquire_all(
         self: &Arc<Self>,
         nodes: &[NodeId],
+        record_bytes: usize,
     ) -> Result<Vec<Credit>, NodeUnavailable> {
         let (sender, receiver) = oneshot::channel();
         let (queue_ticket, grants) = {
@@ -100,7 +109,7 @@ impl CreditPool {
                 }
             }
             (
-                table.queue.enqueue(nodes, sender),
+                table.queue.enqueue(nodes, (record_bytes, sender)),
                 table.serve_waiters(self, nodes.to_vec()),
             )
         };
@@ -112,13 +121,13 @@ impl CreditPool {
         receiver.await.map_err(|_| NodeUnavailable)
     }
 
-    /// Returns the total number of staging slots that a node offers to this gateway.
+    /// Returns the number of a node's staging slots that one request can count on.
     pub(crate) fn slot_count(&self, node: NodeId) -> usize {
         self.table
             .lock()
             .credits_by_node
             .get(&node)
-            .map_or(0, |node_credits| node_credits.slot_count)
+            .map_or(0, |node_credits| node_credits.slots.kept_count())
     }
 
     pub(super) fn handle_connection_opened(
@@ -126,11 +135,6 @@ impl CreditPool {
         link: Arc<Link>,
         slot_addresses: &[Remote],
     ) {
-        let free_slots = slot_addresses
-            .iter()
-            .enumerate()
-            .map(|(slot_number, slot_address)| (slot_number as u16, *slot_address))
-            .collect();
         let grants = {
             let mut table = self.table.lock();
             let node = link.node();
@@ -138,8 +142,7 @@ impl CreditPool {
                 node,
                 NodeCredits {
                     connection_state: ConnectionState::Connected(link),
-                    slot_count: slot_addresses.len(),
-                    free_slots,
+                    slots: NodeSlots::new(slot_addresses),
                 },
             );
             table.serve_waiters(self, vec![node])
@@ -154,17 +157,17 @@ impl CreditPool {
         if table.queue.first_ticket(node).is_some() {
             return false;
         }
-        let slot_count: usize = table
+        let slots = table
             .credits_by_node
             .get(&node)
-            .map_or(0, |node_credits| node_credits.slot_count);
+            .map(|node_credits| node_credits.slots.disconnected())
+            .unwrap_or_default();
         let connection_state = ConnectionState::Dormant(Arc::clone(dormancy));
         table.credits_by_node.insert(
             node,
             NodeCredits {
                 connection_state,
-                slot_count,
-                free_slots: VecDeque::new(),
+                slots,
             },
         );
         true
@@ -217,18 +220,27 @@ impl CreditPool {
         slot_number: u16,
         slot_address: Remote,
     ) {
+        self.update_slots(link, |slots, _| slots.release(slot_number, slot_address));
+    }
+
+    /// Changes the slots of `link`, unless it has been replaced, and serves the node's waiters.
+    /// `update` also learns whether there are any.
+    pub(super) fn update_slots(
+        self: &Arc<Self>,
+        link: &Link,
+        update: impl FnOnce(&mut NodeSlots, bool),
+    ) {
         let grants = {
             let mut table = self.table.lock();
-            match table
-                .credits_by_node
-                .get_mut(&link.node())
-                .filter(|node_credits| node_credits.connection_state.is_connected_via(link))
-            {
-                Some(node_credits) => node_credits
-                    .free_slots
-                    .push_back((slot_number, slot_address)),
-                None => return,
-            }
+            let has_waiters = table.queue.first_ticket(link.node()).is_some();
+            let node_credits = table.credits_by_node.get_mut(&link.node());
+            let Some(node_credits) =
+                node_credits.filter(|credits| credits.connection_state.is_connected_via(link))
+            else {
+                return;
+            };
+            update(&mut node_credits.slots, has_waiters);
+            node_credits.flush_outbox();
             table.serve_waiters(self, vec![link.node()])
         };
         deliver_credits(grants);
@@ -240,7 +252,7 @@ impl CreditPool {
             .lock()
             .credits_by_node
             .values()
-            .map(|node_credits| node_credits.free_slots.len())
+            .map(|node_credits| node_credits.slots.free_count(0))
             .sum()
     }
 }
@@ -288,12 +300,16 @@ impl CreditTable {
             let Some((ticket, nodes)) = self.queue.ready_waiter_for(node) else {
                 continue;
             };
-            let credits = take_credits(&mut self.credits_by_node, nodes, credit_pool);
+            let record_bytes = self
+                .queue
+                .waiter(ticket)
+                .map_or(0, |(record_bytes, _)| *record_bytes);
+            let credits = take_credits(&mut self.credits_by_node, nodes, record_bytes, credit_pool);
             if credits.is_none() && self.has_enough_total_slots(nodes) {
                 continue;
             }
             if let Some(entry) = self.queue.remove_waiter(ticket) {
-                grants.extend(credits.map(|credits| (entry.waiter, credits)));
+                grants.extend(credits.map(|credits| (entry.waiter.1, credits)));
                 changed_nodes.extend(entry.nodes);
             }
         }
@@ -308,28 +324,31 @@ impl CreditTable {
             let node_credits = self.credits_by_node.get(node).filter(|node_credits| {
                 matches!(node_credits.connection_state, ConnectionState::Connected(_))
             });
-            node_credits.is_none_or(|node_credits| requested_slot_count <= node_credits.slot_count)
+            node_credits
+                .is_none_or(|node_credits| requested_slot_count <= node_credits.slots.kept_count())
         })
     }
 }
 
-/// Takes one credit per entry of `nodes`, or none at all.
+/// Takes one credit per entry of `nodes`, or none at all. Borrows slots from the nodes that have too
+/// few.
 fn take_credits(
     credits_by_node: &mut HashMap<NodeId, NodeCredits>,
     nodes: &[NodeId],
+    record_bytes: usize,
     credit_pool: &Arc<CreditPool>,
 ) -> Option<Vec<Credit>> {
-    let has_enough_free_slots = nodes.iter().enumerate().all(|(position, node)| {
-        let earlier_occurrence_count = nodes
-            .get(..position)
-            .unwrap_or_default()
-            .iter()
-            .filter(|other| *other == node)
-            .count();
-        credits_by_node
-            .get(node)
-            .is_some_and(|node_credits| node_credits.free_slots.len() > earlier_occurrence_count)
-    });
+    let mut has_enough_free_slots = true;
+    for node in nodes {
+        let node_credits = credits_by_node.get_mut(node)?;
+        if node_credits.slots.free_count(record_bytes)
+            < nodes.iter().filter(|other| *other == node).count()
+        {
+            has_enough_free_slots = false;
+            node_credits.slots.borrow(record_bytes);
+            node_credits.flush_outbox();
+        }
+    }
     if !has_enough_free_slots {
         return None;
     }
@@ -340,7 +359,7 @@ fn take_credits(
             let ConnectionState::Connected(link) = &node_credits.connection_state else {
                 return None;
             };
-            let (slot_number, slot_address) = node_credits.free_slots.pop_front()?;
+            let (slot_number, slot_address) = node_credits.slots.take(record_bytes)?;
             Some(Credit {
                 link: link.clone(),
                 slot_number,
@@ -446,7 +465,7 @@ mod tests {
         connect_node(&credit_pool, 1, 3).await;
         let mut used_slots = Vec::new();
         for _ in 0..6 {
-            let acquired_credits = credit_pool.acquire_all(&[NodeId(1)]).await.unwrap();
+            let acquired_credits = credit_pool.acquire_all(&[NodeId(1)], 0).await.unwrap();
             used_slots.extend(acquired_credits.iter().map(|credit| credit.slot_number));
         }
         assert_eq!(used_slots, [0, 1, 2, 0, 1, 2]);
@@ -457,11 +476,11 @@ mod tests {
         let credit_pool = Arc::new(CreditPool::default());
         let first_link = connect_node(&credit_pool, 1, 1).await;
         connect_node(&credit_pool, 2, 1).await;
-        let held_credits = credit_pool.acquire_all(&[NodeId(1)]).await.unwrap();
-        let mut first_waiter = pin!(credit_pool.acquire_all(&[NodeId(1), NodeId(2)]));
+        let held_credits = credit_pool.acquire_all(&[NodeId(1)], 0).await.unwrap();
+        let mut first_waiter = pin!(credit_pool.acquire_all(&[NodeId(1), NodeId(2)], 0));
         assert!(poll!(&mut first_waiter).is_pending());
         {
-            let mut second_waiter = pin!(credit_pool.acquire_all(&[NodeId(2)]));
+            let mut second_waiter = pin!(credit_pool.acquire_all(&[NodeId(2)], 0));
             assert!(
                 poll!(&mut second_waiter).is_pending(),
                 "the second waiter overtook the first"
@@ -471,10 +490,10 @@ mod tests {
         }
         assert_eq!(credit_pool.free_credit_count(), 2);
 
-        let _held_credits = credit_pool.acquire_all(&[NodeId(1)]).await.unwrap();
-        let mut first_waiter = Box::pin(credit_pool.acquire_all(&[NodeId(1), NodeId(2)]));
-        let mut second_waiter = Box::pin(credit_pool.acquire_all(&[NodeId(1), NodeId(2)]));
-        let mut third_waiter = pin!(credit_pool.acquire_all(&[NodeId(2)]));
+        let _held_credits = credit_pool.acquire_all(&[NodeId(1)], 0).await.unwrap();
+        let mut first_waiter = Box::pin(credit_pool.acquire_all(&[NodeId(1), NodeId(2)], 0));
+        let mut second_waiter = Box::pin(credit_pool.acquire_all(&[NodeId(1), NodeId(2)], 0));
+        let mut third_waiter = pin!(credit_pool.acquire_all(&[NodeId(2)], 0));
         assert!(poll!(&mut first_waiter).is_pending() && poll!(&mut second_waiter).is_pending());
         assert!(poll!(&mut third_waiter).is_pending());
         drop(first_waiter);
@@ -494,9 +513,9 @@ mod tests {
     async fn unsatisfiable_waiter_fails_without_blocking_others() {
         let credit_pool = Arc::new(CreditPool::default());
         connect_node(&credit_pool, 1, 2).await;
-        let _held_credits = credit_pool.acquire_all(&[NodeId(1)]).await.unwrap();
-        let mut two_slot_request = pin!(credit_pool.acquire_all(&[NodeId(1), NodeId(1)]));
-        let mut one_slot_request = pin!(credit_pool.acquire_all(&[NodeId(1)]));
+        let _held_credits = credit_pool.acquire_all(&[NodeId(1)], 0).await.unwrap();
+        let mut two_slot_request = pin!(credit_pool.acquire_all(&[NodeId(1), NodeId(1)], 0));
+        let mut one_slot_request = pin!(credit_pool.acquire_all(&[NodeId(1)], 0));
         assert!(
             poll!(&mut two_slot_request).is_pending() && poll!(&mut one_slot_request).is_pending()
         );
@@ -508,7 +527,7 @@ mod tests {
         assert!(matches!(poll!(&mut one_slot_request), Poll::Ready(Ok(_))));
         // A new request for two slots fails as well.
         assert!(matches!(
-            poll!(pin!(credit_pool.acquire_all(&[NodeId(1), NodeId(1)]))),
+            poll!(pin!(credit_pool.acquire_all(&[NodeId(1), NodeId(1)], 0))),
             Poll::Ready(Err(NodeUnavailable))
         ));
     }
@@ -520,7 +539,7 @@ mod tests {
         connect_node(&credit_pool, 2, 1).await;
         dormancy.mark_dormant();
         assert!(credit_pool.set_dormant(NodeId(1), &dormancy));
-        let mut two_node_request = Box::pin(credit_pool.acquire_all(&[NodeId(1), NodeId(2)]));
+        let mut two_node_request = Box::pin(credit_pool.acquire_all(&[NodeId(1), NodeId(2)], 0));
         assert!(poll!(&mut two_node_request).is_pending());
         assert!(
             poll!(pin!(dormancy.wait_until_woken())).is_ready(),
@@ -529,8 +548,8 @@ mod tests {
         let link = connect_node(&credit_pool, 1, 1).await;
         assert_eq!(two_node_request.await.unwrap().len(), 2);
 
-        let held_credits = credit_pool.acquire_all(&[NodeId(1)]).await.unwrap();
-        let mut waiter = Box::pin(credit_pool.acquire_all(&[NodeId(1)]));
+        let held_credits = credit_pool.acquire_all(&[NodeId(1)], 0).await.unwrap();
+        let mut waiter = Box::pin(credit_pool.acquire_all(&[NodeId(1)], 0));
         assert!(poll!(&mut waiter).is_pending());
         assert!(
             !credit_pool.set_dormant(NodeId(1), &dormancy),
@@ -541,7 +560,7 @@ mod tests {
         assert!(credit_pool.set_dormant(NodeId(1), &dormancy));
         assert_eq!(credit_pool.slot_count(NodeId(1)), 1);
         credit_pool.handle_connection_closed(&link);
-        let mut one_slot_request = pin!(credit_pool.acquire_all(&[NodeId(1)]));
+        let mut one_slot_request = pin!(credit_pool.acquire_all(&[NodeId(1)], 0));
         assert!(
             poll!(&mut one_slot_request).is_pending(),
             "closing the old connection should not affect the waiter"

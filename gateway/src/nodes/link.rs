@@ -378,6 +378,12 @@ impl Link {
         })
     }
 
+    /// Sends a message that is not tracked as a request. Returns false if it could not be posted.
+    pub(super) fn try_send(&self, message: &ToNode) -> bool {
+        let post = self.connection.post_send(Bytes::from(message.to_bytes()));
+        post.now_or_never().is_some_and(|result| result.is_ok())
+    }
+
     /// Sends a request and waits for the response.
     pub(crate) async fn call(
         &self,

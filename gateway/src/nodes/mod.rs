@@ -23,6 +23,7 @@ mod path;
 mod peer;
 mod recheck;
 mod rejections;
+mod slots;
 mod slow_disks;
 mod wait_queue;
 

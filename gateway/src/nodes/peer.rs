@@ -21,6 +21,7 @@ use tenfour_rdma::{Domain, Endpoint, Received};
 use tenfour_types::Scaled;
 use tenfour_types::backoff::{Backoff, jitter};
 use tenfour_types::limits::STAGING_SLOTS_PER_PEER;
+use tenfour_types::limits::TOTAL_SHARDS;
 use tenfour_types::shard_service::{FromNode, Hello};
 use tenfour_types::{NodeId, Wire};
 use tokio::task::JoinHandle;
@@ -346,6 +347,7 @@ async fn wait_for_better_connection(
             return replacement;
         }
         if slot_count < usize::from(STAGING_SLOTS_PER_PEER)
+            && context.credit_pool.slot_count(peer.node_id) == slot_count
             && should_request_slots(poll_count)
             && let Some(replacement) = EndpointSelector::connect_with_more_slots(
                 current_endpoint,
@@ -376,6 +378,11 @@ async fn probe_with_large_messages(
             return "the gateway is shutting down".to_owned();
         };
         if is_probing {
+            // Loans need the same feature level as probes.
+            let kept_count = kept_slot_count(node_count);
+            context
+                .credit_pool
+                .update_slots(link, |slots, _| slots.enable_loans(kept_count));
             let mut echo = std::pin::pin!(link.echo());
             let mut silent_check_count = 0;
             let has_succeeded = loop {
@@ -415,6 +422,12 @@ async fn make_dormant_when_unused(
             return;
         }
     }
+}
+
+/// Returns how many slots a connection keeps when it borrows the others: those that a stripe needs
+/// on one node, and one for a substitute.
+fn kept_slot_count(node_count: usize) -> usize {
+    TOTAL_SHARDS.div_ceil(node_count.max(1)) + 1
 }
 
 /// Whether to request more staging slots at the poll numbered `poll_number`, counting from 1. The
@@ -500,6 +513,16 @@ async fn receive_messages(
             ) => link.complete_request(request_id, message),
             Ok(FromNode::Delivered { request_id, result }) => {
                 link.complete_delivery(request_id, result)
+            }
+            Ok(FromNode::SlotsLent { slots: lent_slots }) => {
+                credit_pool.update_slots(&link, |slots, _| slots.on_lent(lent_slots));
+                ResponseLatency::Other
+            }
+            Ok(FromNode::RecallSlots { share_bytes }) => {
+                credit_pool.update_slots(&link, |slots, has_waiters| {
+                    slots.on_recall(share_bytes, has_waiters);
+                });
+                ResponseLatency::Other
             }
             Ok(FromNode::Slots { .. }) => {
                 return "protocol error: the node sent its list of staging slots twice".to_owned();
@@ -634,7 +657,7 @@ mod tests {
 
         let credits = nodes_state
             .credit_pool
-            .acquire_all(&[NodeId(1), NodeId(1)])
+            .acquire_all(&[NodeId(1), NodeId(1)], 0)
             .await;
         assert_eq!(
             (
@@ -646,7 +669,7 @@ mod tests {
         assert!(
             nodes_state
                 .credit_pool
-                .acquire_all(&[NodeId(2)])
+                .acquire_all(&[NodeId(2)], 0)
                 .await
                 .is_err(),
             "an unreachable node must grant no slots"
@@ -661,7 +684,7 @@ mod tests {
         assert!(
             nodes_state
                 .credit_pool
-                .acquire_all(&[NodeId(1)])
+                .acquire_all(&[NodeId(1)], 0)
                 .await
                 .is_err(),
             "a peer that was shut down must grant no slots"

@@ -67,6 +67,12 @@ impl<T> WaitQueue<T> {
             .then_some((ticket, nodes))
     }
 
+    pub(super) fn waiter(&self, ticket: u64) -> Option<&T> {
+        self.entries_by_ticket
+            .get(&ticket)
+            .map(|entry| &entry.waiter)
+    }
+
     /// Returns the ticket of the earliest waiter that needs `node`.
     pub(super) fn first_ticket(&self, node: NodeId) -> Option<u64> {
         self.tickets_by_node

@@ -13,6 +13,8 @@ use tenfour_types::limits::{SHARD_ALIGN_BYTES, SHARD_BYTES_MIN};
 /// Objects up to this size count as tiny. They share a stripe even when the packer's memory budget
 /// is low, and may use more padding than other small objects.
 pub(super) const TINY_BYTES_MAX: usize = 64 << 10;
+/// Objects and parts up to this size always share stripes.
+pub(crate) const SMALL_BYTES_MAX: usize = 256 << 10;
 /// If all objects are tiny, a shard-aligned layout may use up to this many times the disk space of
 /// a contiguous layout.
 const TINY_ALIGNED_SPACE_FACTOR_MAX: usize = 2;
@@ -63,9 +65,15 @@ pub(super) fn plan_layout(
     };
     let max_disk_bytes = max_disk_bytes.min(separate_stripes_bytes);
     // Use at most one data shard per object, because further shards would hold only padding.
-    let aligned_shape = Shape::new(object_lengths.len()).map_or(widest_shape, |shape| {
-        shape.clamp(*allowed_shapes.start(), widest_shape)
-    });
+    // Restriping would widen a narrow stripe with larger objects again.
+    let are_all_small = object_lengths
+        .iter()
+        .all(|bytes| *bytes <= stored_bytes(SMALL_BYTES_MAX));
+    let aligned_shape = Shape::new(object_lengths.len())
+        .filter(|_| are_all_small)
+        .map_or(widest_shape, |shape| {
+            shape.clamp(*allowed_shapes.start(), widest_shape)
+        });
     let aligned_layout = plan_shard_aligned(object_lengths, aligned_shape)
         .filter(|layout| disk_bytes(layout.geometry) <= max_disk_bytes);
     Some(aligned_layout.unwrap_or(contiguous_layout))

@@ -59,6 +59,10 @@ impl StripePlanner {
         self.remaining_bytes = size.saturating_sub(self.consumed_bytes);
     }
 
+    pub(super) fn has_remaining_bytes(&self) -> bool {
+        self.remaining_bytes > 0
+    }
+
     /// Whether the source ends after `filled_bytes` bytes of the current stripe.
     pub(super) fn is_source_exhausted(
         &self,

@@ -2,11 +2,14 @@
 //! enters a stripe, because the stripe is shared with other objects. The step numbers are those of
 //! the general PUT protocol in [`super`], but the steps run in a different order.
 
+use super::log_internal_error;
 use super::{DurableData, ObjectSource};
 use crate::etag::EtagOptions;
 use crate::failpoints;
 use crate::gateway::Gateway;
+use crate::pack::SMALL_BYTES_MAX;
 use crate::pack::{PackedObject, SmallObject};
+use std::sync::Arc;
 use tenfour_ops::trace;
 use tenfour_ops::transfer::{BodySummary, SourceError, WriteError};
 use tenfour_types::MetaGroupId;
@@ -36,11 +39,21 @@ impl Gateway {
 
         // Verify the client's checksums and signature before the data is packed with other objects.
         // A crash leaves nothing.
-        let digests = gateway_state.etag_factory.digest_bytes(
-            &small_object.bytes,
-            EtagOptions::for_source(source),
-            &gateway_state.counters,
-        );
+        let etag_factory = &gateway_state.etag_factory;
+        let options = EtagOptions::for_source(source);
+        let digests = if small_object.bytes.len() <= SMALL_BYTES_MAX {
+            etag_factory.digest_bytes(&small_object.bytes, options, &gateway_state.counters)
+        } else {
+            // The MD5 threads hash many objects at once, and keep the event loop free.
+            let mut hasher = etag_factory.new_hasher(source.size(), options);
+            let bytes = Arc::new(std::mem::take(&mut small_object.bytes));
+            hasher
+                .add_object(&bytes)
+                .await
+                .map_err(log_internal_error)?;
+            small_object.bytes = Arc::unwrap_or_clone(bytes);
+            hasher.finish().await.map_err(log_internal_error)?
+        };
         let body_summary = source.finish(digests).await?;
         failpoints::trigger(failpoints::VERIFIED);
 

@@ -132,6 +132,7 @@ impl EncryptionFixture {
         bucket_name: &str,
         object_paths: &[String],
         subresource_paths: &[&str],
+        scope: &EncryptionScope,
     ) -> EncryptionProgress {
         let mut expected_snapshots = Vec::new();
         for path in object_paths {
@@ -143,7 +144,7 @@ impl EncryptionFixture {
         for path in subresource_paths {
             expected_snapshots.push((*path, self.snapshot_get_response(path).await));
         }
-        let progress = self.encrypt(bucket_name, &EncryptionScope::default()).await;
+        let progress = self.encrypt(bucket_name, scope).await;
         for (path, expected) in expected_snapshots {
             assert_eq!(self.snapshot_get_response(path).await, expected, "{path}");
         }
@@ -202,7 +203,12 @@ async fn all_versions_are_encrypted_and_none_is_added_or_lost() {
     fixture.set_versioning("Suspended").await;
 
     let progress = fixture
-        .encrypt_and_assert_unchanged("bucket", &object_paths, &["/bucket?versions"])
+        .encrypt_and_assert_unchanged(
+            "bucket",
+            &object_paths,
+            &["/bucket?versions"],
+            &EncryptionScope::default(),
+        )
         .await;
     assert_eq!(
         (
@@ -272,7 +278,12 @@ async fn acls_and_locks_are_preserved_and_default_retention_is_not_added() {
         "/locked/public?tagging",
     ];
     fixture
-        .encrypt_and_assert_unchanged("locked", &object_paths, &subresource_paths)
+        .encrypt_and_assert_unchanged(
+            "locked",
+            &object_paths,
+            &subresource_paths,
+            &EncryptionScope::default(),
+        )
         .await;
     assert!(
         fixture
@@ -285,6 +296,19 @@ async fn acls_and_locks_are_preserved_and_default_retention_is_not_added() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn multipart_object_keeps_its_parts_and_its_plaintext_is_released() {
+    encrypt_multipart_object(&EncryptionScope::default()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn object_too_large_for_one_commit_is_staged_and_leaves_no_upload() {
+    encrypt_multipart_object(&EncryptionScope {
+        single_commit_bytes_max: Some(1),
+        ..EncryptionScope::default()
+    })
+    .await;
+}
+
+async fn encrypt_multipart_object(scope: &EncryptionScope) {
     let fixture = EncryptionFixture::start().await;
     let create_response_xml = fixture
         .send_ok(TestRequest::new(
@@ -328,6 +352,7 @@ async fn multipart_object_keeps_its_parts_and_its_plaintext_is_released() {
             "bucket",
             &object_paths,
             &["/bucket?versions", "/bucket?uploads"],
+            scope,
         )
         .await;
     let plaintext_release_future = async {

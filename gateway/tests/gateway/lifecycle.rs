@@ -18,9 +18,7 @@ use tenfour_metadata_client::api::{
 use tenfour_ops::lifecycle::{DOCUMENT_NAME, Expiration, LifecycleConfig, Rule};
 use tenfour_ops::transfer::ReadRange;
 use tenfour_s3::HttpConfig;
-use tenfour_types::{
-    BucketName, CommandId, ConfigVersion, LeaseId, MetaGroupId, ObjectKey, Versioning,
-};
+use tenfour_types::{BucketName, CommandId, LeaseId, MetaGroupId, ObjectKey, Versioning};
 use tokio::time::{sleep, timeout};
 
 const DAY_LENGTH: Duration = Duration::from_secs(5);
@@ -213,11 +211,10 @@ async fn lifecycle_scan_resumes_from_another_gateways_checkpoint() {
         lease: LeaseId(0),
         sequence: 0,
     };
-    let envelope = Envelope {
-        id: command_id,
-        config_version: ConfigVersion(u64::MAX),
-        command: IndexCommand::RecordLifecycleProgress(checkpoint),
-    };
+    let envelope = Envelope::internal(
+        command_id,
+        IndexCommand::RecordLifecycleProgress(checkpoint),
+    );
     gateway
         .metadata()
         .commit(group_id, envelope)

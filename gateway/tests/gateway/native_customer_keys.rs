@@ -416,3 +416,42 @@ async fn policies_can_require_encrypted_connection_and_customer_key() {
     drop(clients);
     rdma_server.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn fast_etag_is_given_only_to_requests_that_ask_for_it() {
+    let cluster = Cluster::start(14, 1).await;
+    let rdma_server =
+        RdmaTestServer::start_with_gateway(cluster.start_gateway_without_hedging().await).await;
+    for provider in PROVIDERS {
+        let client = Client::connect(rdma_server.client_config(provider, ROOT_CREDENTIALS))
+            .await
+            .unwrap();
+        let fast_client = client.with_fast_etags();
+        for size in [100, 300_000, 5 << 20] {
+            let bytes = pseudo_random_bytes(1, size);
+            let body = buffer_from_bytes(&client, &bytes).await;
+            let options = PutOptions::default();
+            let usual = client
+                .put_object("bucket", "usual", &body, &options)
+                .await
+                .unwrap();
+            let fast = fast_client
+                .put_object("bucket", "fast", &body, &options)
+                .await
+                .unwrap();
+            assert_eq!(
+                (usual.etag.parts, fast.etag.parts),
+                (None, Some(1)),
+                "{size}"
+            );
+            assert_ne!(usual.etag.md5, fast.etag.md5);
+            assert_eq!(usual.checksums, fast.checksums);
+            assert_eq!(
+                read_with_client(&client, ("bucket", "fast"), Range::All)
+                    .await
+                    .unwrap(),
+                bytes
+            );
+        }
+    }
+}

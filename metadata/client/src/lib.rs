@@ -12,6 +12,7 @@ pub mod backup;
 pub mod client;
 pub mod dir;
 pub mod integrity;
+pub mod jobs;
 pub mod net;
 
 pub use client::{

@@ -110,6 +110,7 @@ impl RaftGroup {
             peer_links,
             cluster_query_handler,
         } = config;
+        let log = log.with_parallel_flush(replica_id);
         let archive = log.open_archive(log_archive_bytes);
         let state_machine = state_machine.with_archive(archive.clone());
         let network_factory =

@@ -244,6 +244,9 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
     }
 }
 
+/// A message without entries is not sent if the peer has acknowledged commands within this time.
+const COMMIT_NOTICE_WINDOW: Duration = Duration::from_millis(20);
+
 /// The network client for one peer of one group.
 pub(crate) struct PeerClient {
     peer_id: u64,
@@ -252,6 +255,8 @@ pub(crate) struct PeerClient {
     in_flight_append: Option<InFlightAppend>,
     /// The last entry that the peer acknowledged.
     last_acknowledged_log_id: Option<LogId>,
+    /// Set if the last request carried commands, and the peer has acknowledged them.
+    commands_acknowledged_at: Option<Instant>,
 }
 
 /// The first message of a snapshot transfer.
@@ -293,6 +298,7 @@ impl PeerClient {
             connections,
             network,
             in_flight_append: None,
+            commands_acknowledged_at: None,
             last_acknowledged_log_id: None,
         }
     }
@@ -462,7 +468,7 @@ fn to_rpc_error(error: CallError) -> RpcError {
 impl RaftNetwork<TypeConfig> for PeerClient {
     async fn append_entries(
         &mut self,
-        request: AppendEntriesRequest<TypeConfig>,
+        mut request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<u64>, RpcError> {
         self.ensure_not_deposed(request.vote)
@@ -471,6 +477,26 @@ impl RaftNetwork<TypeConfig> for PeerClient {
             return Err(to_rpc_error(CallError::Yielding));
         }
         let prev_log_id = request.prev_log_id;
+        // After each commit, openraft announces the commit index in a message without entries. Leave
+        // that to the next entries, or to the next combined heartbeat.
+        let has_just_acknowledged = self
+            .commands_acknowledged_at
+            .take()
+            .is_some_and(|at| at.elapsed() < COMMIT_NOTICE_WINDOW);
+        if has_just_acknowledged
+            && request.entries.is_empty()
+            && prev_log_id == self.last_acknowledged_log_id
+        {
+            return Ok(AppendEntriesResponse::Success);
+        }
+        // Followers of group 0 must apply changes at once, since they serve watchers.
+        let can_defer_commit_notice = self.network.group_id != 0
+            && !request.entries.is_empty()
+            && request
+                .entries
+                .iter()
+                .all(|entry| matches!(entry.payload, openraft::EntryPayload::Normal(_)));
+        request.leader_commit = self.network.log.limit_to_durable(request.leader_commit);
         let timeout = option.hard_ttl();
         let last_log_id = request
             .entries
@@ -485,6 +511,9 @@ impl RaftNetwork<TypeConfig> for PeerClient {
         };
         let response = response.map_err(to_rpc_error)?;
         self.warn_if_peer_lost_entries(prev_log_id, last_log_id, &response);
+        if can_defer_commit_notice && response == AppendEntriesResponse::Success {
+            self.commands_acknowledged_at = Some(Instant::now());
+        }
         Ok(response)
     }
 

@@ -20,9 +20,7 @@ use tenfour_metadata_client::api::{
 };
 use tenfour_metadata_client::client::{Metadata, MetadataClientOptions};
 use tenfour_rdma::ClusterKey;
-use tenfour_types::{
-    Body, BucketName, CommandId, ConfigVersion, ETag, Headers, LeaseId, Manifest, ObjectKey,
-};
+use tenfour_types::{Body, BucketName, CommandId, ETag, Headers, LeaseId, Manifest, ObjectKey};
 
 const CLUSTER: ClusterId = ClusterId([1; 16]);
 const PARENT_GROUP: MetaGroupId = MetaGroupId(1);
@@ -185,16 +183,17 @@ impl StoppedReplica {
         let fences = cluster_tables
             .read(|table| pending_fences(table, PARENT_GROUP, 100))
             .unwrap();
-        let to_envelope = |(fence_number, fence)| Envelope {
-            id: CommandId {
-                lease: LeaseId(0),
-                sequence: fence_number,
-            },
-            config_version: ConfigVersion(u64::MAX),
-            command: IndexCommand::Fence {
-                fence_number,
-                fence,
-            },
+        let to_envelope = |(fence_number, fence)| {
+            Envelope::internal(
+                CommandId {
+                    lease: LeaseId(0),
+                    sequence: fence_number,
+                },
+                IndexCommand::Fence {
+                    fence_number,
+                    fence,
+                },
+            )
         };
         let fence_envelopes: Vec<_> = fences.into_iter().map(to_envelope).collect();
         assert!(

@@ -28,7 +28,7 @@ use tenfour_metadata_client::api::{
     IndexQuery, IndexResponse,
 };
 use tenfour_types::limits::{NODE_DOWN_AFTER_MS, NODE_OUT_AFTER_MS, NODE_SUSPECT_AFTER_MS};
-use tenfour_types::{CommandId, ConfigVersion, LeaseId, MetaGroupId};
+use tenfour_types::{CommandId, LeaseId, MetaGroupId};
 
 /// The metadata group that the benchmarks fill with objects.
 pub const OBJECT_GROUP_ID: MetaGroupId = MetaGroupId(1);
@@ -211,16 +211,17 @@ impl ClusterGroup {
         let Some(&(last_fence_number, _)) = fences.last() else {
             return Ok(());
         };
-        let to_envelope = |(fence_number, fence)| Envelope {
-            id: CommandId {
-                lease: LeaseId(0),
-                sequence: fence_number,
-            },
-            config_version: ConfigVersion(u64::MAX),
-            command: IndexCommand::Fence {
-                fence_number,
-                fence,
-            },
+        let to_envelope = |(fence_number, fence)| {
+            Envelope::internal(
+                CommandId {
+                    lease: LeaseId(0),
+                    sequence: fence_number,
+                },
+                IndexCommand::Fence {
+                    fence_number,
+                    fence,
+                },
+            )
         };
         object_group.apply_commands(&fences.into_iter().map(to_envelope).collect::<Vec<_>>())?;
         self.apply_commands(&[ClusterCommand::FenceDone {

@@ -5,8 +5,10 @@
 //! caller first confirms leadership with Raft's read index protocol. All other reads return what
 //! this replica has applied so far, which may be stale.
 
+mod jobs;
 mod links;
 
+pub(super) use jobs::maintenance_seconds_left;
 pub(super) use links::LinkMonitor;
 
 use crate::raft::{Reachability, StateMachine};
@@ -17,10 +19,11 @@ use crate::server::repair_rate::RepairRate;
 use crate::state::{
     ClusterOverview, cluster_config, cluster_config_from_base, cluster_map, cluster_overview,
     config_page, config_updates, key_slots_batch, last_backup_before_restore, load_backup_catalog,
-    load_backup_series, load_locations, load_rebalance_rate, load_split_status, removed_ids,
-    was_any_id_removed,
+    load_backup_series, load_job_settings, load_locations, load_rebalance_rate, load_split_status,
+    removed_ids, was_any_id_removed,
 };
 use crate::table::{Table, TableError};
+use jobs::JobMonitor;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,6 +33,7 @@ use tenfour_metadata_client::api::cluster::{
     RepairProgress, ScrubProgress, SplitStatus,
 };
 use tenfour_metadata_client::api::handles::HandleUsage;
+use tenfour_metadata_client::api::jobs::JobSettings;
 use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse, Config};
 use tenfour_placement::{ClusterMap, NodeState};
 use tenfour_types::level::CONFIG_ENTRIES_LEVEL;
@@ -49,6 +53,7 @@ pub(super) struct ClusterView {
     pub(super) config: Arc<Config>,
     pub(super) overview: ClusterOverview,
     pub(super) rebalance_rate: RebalanceRate,
+    pub(super) job_settings: JobSettings,
     pub(super) splits: SplitStatus,
     /// The replicas that host each metadata group; `None` if every replica hosts all groups.
     pub(super) group_locations: Option<GroupLocations>,
@@ -121,6 +126,7 @@ pub(super) struct ClusterGroupState {
     handle_reports: Mutex<BTreeMap<String, (Instant, HandleUsage)>>,
     /// Maintained only on the leader. Lock order: `node_heartbeats` before `link_monitor`.
     pub(super) link_monitor: Mutex<LinkMonitor>,
+    job_monitor: Mutex<JobMonitor>,
     replica_id: u64,
     reachability: Arc<Reachability>,
     /// Cluster-wide repair throughput. Maintained only on the leader.
@@ -159,6 +165,7 @@ impl ClusterGroupState {
             lease_heartbeats,
             handle_reports: Mutex::default(),
             link_monitor: Mutex::default(),
+            job_monitor: Mutex::default(),
             replica_id,
             reachability,
             repair_rate,
@@ -287,6 +294,10 @@ impl ClusterGroupState {
                     .lock()
                     .record(reporter, report, Instant::now()),
             },
+            ClusterQuery::ReportJobs { reporter, reports } => {
+                self.job_monitor.lock().record(reporter, reports);
+                ClusterResponse::JobSettings(view.job_settings.clone())
+            }
             ClusterQuery::Status => {
                 let Some(cluster) = view.overview.cluster_id else {
                     return Err(TableError::Store(
@@ -346,6 +357,7 @@ impl ClusterGroupState {
                         .link_monitor
                         .lock()
                         .status(self.replica_id, &self.reachability),
+                    jobs: self.job_monitor.lock().status(&view.job_settings),
                 })
             }
         })
@@ -419,6 +431,7 @@ impl ClusterGroupState {
             config,
             overview,
             rebalance_rate: rebalance_limits,
+            job_settings: load_job_settings(table)?,
             splits,
             group_locations,
         });

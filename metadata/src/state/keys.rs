@@ -163,6 +163,8 @@ pub(super) mod tag {
     pub(in crate::state) const BUCKET_ID: u8 = 72;
     /// Group 0: access key → the `OwnerUsage` of that user's buckets.
     pub(in crate::state) const OWNER_USAGE: u8 = 73;
+    /// Group 0: the `JobSettings`.
+    pub(in crate::state) const JOB_SETTINGS: u8 = 74;
 }
 
 /// First key byte of the rows in `Space::Uploads`.

@@ -19,9 +19,9 @@ mod tests;
 pub use cluster::{
     ClusterOverview, apply_cluster_command, cluster_config, cluster_config_from_base,
     cluster_level, cluster_map, cluster_overview, config_page, config_updates, key_slots_batch,
-    last_backup_before_restore, load_backup_catalog, load_backup_series, load_locations,
-    load_rebalance_rate, load_split_status, pending_fences, prepare_restored_state, removed_ids,
-    reset_series_after_restore, resume_fence_forwarding, was_any_id_removed,
+    last_backup_before_restore, load_backup_catalog, load_backup_series, load_job_settings,
+    load_locations, load_rebalance_rate, load_split_status, pending_fences, prepare_restored_state,
+    removed_ids, reset_series_after_restore, resume_fence_forwarding, was_any_id_removed,
 };
 pub use index::{
     apply_object_group_command, convert_to_child_tables, init_object_group_tables,

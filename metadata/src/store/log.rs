@@ -1,13 +1,14 @@
 //! openraft's log storage for one metadata group. The log is stored in the sled database, and its
 //! newest entries are also cached in memory.
 //!
-//! Invariant: appended entries are readable immediately, but are acknowledged only after the writer
-//! thread has synced them to disk. The cache holds a contiguous tail of the log, so that a healthy
+//! Invariant: appended entries are readable immediately, but count as committed only after the
+//! writer thread has synced them to disk. The cache holds a contiguous tail of the log, so that a healthy
 //! group replicates and applies entries without reading from sled.
 //!
 //! As in openraft, a *purge* removes the oldest entries, and a *truncation* removes the newest
 //! ones.
 
+use super::writer::AppendCompletion;
 use crate::raft_types::{Entry, LogId, Replica, StorageError, TypeConfig, Vote};
 use crate::store::loaded::{Departure, LoadedLog};
 use crate::store::recent_entries::{EntryCollector, RecentEntries};
@@ -24,6 +25,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tenfour_types::metrics::HistogramSnapshot;
+use tokio::sync::watch;
 
 /// Byte limit for the entries in one message to a follower. The last entry may take the total over
 /// this limit. The maximum message size leaves enough headroom for that.
@@ -54,6 +56,10 @@ pub(crate) struct LogStore {
     last_committed: Arc<Mutex<Option<LogId>>>,
     stall_tracker: StallTracker,
     departure: Option<Departure>,
+    /// This replica's id. If it is set, appends as the leader are acknowledged before the flush.
+    replica_id: Option<u64>,
+    /// While such an append is being flushed, the last entry that is durable.
+    durable_limit: watch::Sender<Option<LogId>>,
 }
 
 struct InMemoryLogState {
@@ -133,6 +139,54 @@ impl LogStore {
             last_committed: Arc::default(),
             stall_tracker: StallTracker::default(),
             departure,
+            replica_id: None,
+            durable_limit: watch::Sender::new(None),
+        }
+    }
+
+    /// Lets this replica, while it leads, replicate entries during their flush.
+    ///
+    /// openraft replicates only after the append is acknowledged, and then counts this replica
+    /// towards the majority. So an entry that openraft considers committed is held back until the
+    /// flush has ended: `save_committed` waits before it is applied, and [`Self::limit_to_durable`]
+    /// keeps followers from applying it. A crash can then lose only entries that nobody has seen
+    /// committed, and a restarted leader never continues its term.
+    pub(crate) fn with_parallel_flush(self, replica_id: u64) -> Self {
+        Self {
+            replica_id: Some(replica_id),
+            ..self
+        }
+    }
+
+    /// Lowers a commit index to what this replica has flushed.
+    pub(crate) fn limit_to_durable(&self, committed: Option<LogId>) -> Option<LogId> {
+        self.durable_limit
+            .borrow()
+            .map_or(committed, |limit| committed.min(Some(limit)))
+    }
+
+    /// Whether this replica leads, and has committed an entry of its own term. The latter makes
+    /// every later entry that a majority has safe to report as committed.
+    fn is_established_leader(&self) -> bool {
+        let committed_leader = self.last_committed().map(|log_id| log_id.leader_id);
+        self.vote.lock().is_some_and(|vote| {
+            vote.committed
+                && Some(vote.leader_id.node_id) == self.replica_id
+                && Some(vote.leader_id) == committed_leader
+        })
+    }
+
+    /// Waits for the flush of an append that was acknowledged early.
+    async fn wait_for_flush(&self) -> Result<(), StorageError> {
+        if self.durable_limit.borrow().is_none() {
+            return Ok(());
+        }
+        let _stall_guard = self.stall_tracker.start_operation();
+        let mut durable_limit = self.durable_limit.subscribe();
+        let failure = self.writer.failure();
+        tokio::select! {
+            _ = durable_limit.wait_for(Option::is_none) => Ok(()),
+            error = failure.wait() => Err(self.write_error(&error)),
         }
     }
 
@@ -390,6 +444,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
+        if self.limit_to_durable(committed) != committed {
+            self.wait_for_flush().await?;
+        }
         *self.last_committed.lock() = committed;
         Ok(())
     }
@@ -405,11 +462,13 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
         self.persist_pending_purge().await?;
+        self.wait_for_flush().await?;
         let mut total_bytes = 0;
+        let last_durable_id = self.log_state.lock().last_log_id;
         {
             let mut log_state = self.log_state.lock();
-            // Eviction is safe here: openraft waits for each append before it issues the next, so
-            // all cached entries are already on disk.
+            // Eviction is safe here: the previous append has been flushed, so all cached entries are
+            // on disk.
             log_state.cache.evict_to_limit();
             for entry in &entries {
                 let entry_bytes = estimate_entry_bytes(entry);
@@ -420,12 +479,30 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.appended_bytes
             .fetch_add(total_bytes, Ordering::Relaxed);
         let group_id = self.group_id;
-        let stall_guard = self.stall_tracker.start_operation();
+        let has_only_commands = entries
+            .iter()
+            .all(|entry| matches!(entry.payload, EntryPayload::Normal(_)));
+        let completion: AppendCompletion = if has_only_commands && self.is_established_leader() {
+            let durable_limit = self.durable_limit.clone();
+            durable_limit.send_replace(last_durable_id);
+            callback.log_io_completed(Ok(()));
+            // After a failure the limit stays, and the replica stops.
+            Box::new(move |result| {
+                if result.is_ok() {
+                    durable_limit.send_replace(None);
+                }
+            })
+        } else {
+            let stall_guard = self.stall_tracker.start_operation();
+            Box::new(move |result| {
+                drop(stall_guard);
+                callback.log_io_completed(result.map_err(StoreError::into_io_error));
+            })
+        };
         if self.writer.try_enqueue(WriteRequest::Append {
             group_id,
             entries,
-            completion: callback,
-            stall_guard,
+            completion,
         }) {
             Ok(())
         } else {

@@ -8,12 +8,10 @@
 //! After an error or a panic in sled, the thread acknowledges nothing more. Waiting callers get the
 //! error, and the process must exit.
 
-use crate::raft_types::{Entry, LogId, TypeConfig, Vote};
+use crate::raft_types::{Entry, LogId, Vote};
 use crate::store::loaded::Departure;
 use crate::store::mark::MarksFile;
-use crate::store::waits::StallGuard;
 use crate::store::{LogDatabase, StoreError};
-use openraft::storage::LogFlushed;
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, OnceLock, mpsc};
@@ -33,14 +31,14 @@ const PURGE_INTERVAL: Duration = Duration::from_millis(2);
 /// values there, and never syncs them.
 const FLUSHES_PER_BLOB_CHECK: u64 = 1024;
 
+pub(super) type AppendCompletion = Box<dyn FnOnce(Result<(), StoreError>) + Send>;
 pub(super) type CompletionSender = oneshot::Sender<Result<(), StoreError>>;
 
 pub(crate) enum WriteRequest {
     Append {
         group_id: u16,
         entries: Vec<Entry>,
-        completion: LogFlushed<TypeConfig>,
-        stall_guard: StallGuard,
+        completion: AppendCompletion,
     },
     Vote {
         group_id: u16,
@@ -385,14 +383,7 @@ fn marks_file_error(error: std::io::Error) -> StoreError {
 
 fn complete_request(request: WriteRequest, result: &Result<(), StoreError>) {
     match request {
-        WriteRequest::Append {
-            completion,
-            stall_guard,
-            ..
-        } => {
-            drop(stall_guard);
-            completion.log_io_completed(result.clone().map_err(StoreError::into_io_error));
-        }
+        WriteRequest::Append { completion, .. } => completion(result.clone()),
         WriteRequest::Vote { completion, .. }
         | WriteRequest::Truncate { completion, .. }
         | WriteRequest::Purge { completion, .. }

@@ -17,6 +17,7 @@ use tenfour_metadata_client::api::cluster::{
 use tenfour_metadata_client::api::index::{
     IndexCommand, IndexResponse, IndexSuccess, StripeSelector,
 };
+use tenfour_metadata_client::api::jobs::JobChange;
 use tenfour_metadata_client::api::{
     ClusterCommand, ClusterQuery, ClusterRejection, ClusterResponse, IndexQuery, IndexRejection,
     ListEntry, ListRequest, Precondition,
@@ -590,6 +591,25 @@ async fn readmitted_node_is_not_marked_out_before_the_full_timeout() {
         "the readmitted node was marked out again after only {:?}",
         readmitted_at.elapsed()
     );
+
+    // A maintenance window keeps the node in, until the window ends by itself.
+    let window = 2 * node_out_after;
+    let window_started_at = Instant::now();
+    let now = std::time::UNIX_EPOCH.elapsed().unwrap();
+    let change = JobChange::Maintenance {
+        until_ms: (now + window).as_millis() as u64,
+    };
+    for command in [
+        ClusterCommand::ChangeJobs { change },
+        ClusterCommand::SetNodeState {
+            node,
+            state: NodeState::Up,
+        },
+    ] {
+        metadata.cluster_command(command).await.unwrap().unwrap();
+    }
+    wait_until_out().await;
+    assert!(window_started_at.elapsed() >= window - Duration::from_millis(10));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

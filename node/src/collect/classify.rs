@@ -18,7 +18,7 @@ use super::{GcError, GcWorker};
 use crate::store::StoredCopy;
 use std::collections::BTreeMap;
 use tenfour_metadata_client::api::index::{STRIPE_STATES_MAX, StripeState};
-use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
+use tenfour_metadata_client::api::queries;
 use tenfour_placement::ClusterMap;
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{DiskId, MetaGroupId, ShardIndex, StripeId};
@@ -72,14 +72,12 @@ impl GcWorker {
                     .metadata
                     .query(
                         meta_group_id,
-                        IndexQuery::StripeStates {
+                        queries::StripeStates {
                             stripes: stripe_id_batch.to_vec(),
                         },
                     )
                     .await?;
-                let IndexResponse::StripeStates(states) = response.response else {
-                    return Err(GcError::UnexpectedResponse);
-                };
+                let states = response.response;
                 if states.len() != stripe_id_batch.len() {
                     return Err(GcError::UnexpectedResponse);
                 }

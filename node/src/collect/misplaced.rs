@@ -14,7 +14,7 @@ use super::{GcError, GcWorker};
 use crate::store::StoredCopy;
 use crate::stripe_table::previous_stripe_id;
 use std::collections::{BTreeSet, HashMap};
-use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
+use tenfour_metadata_client::api::queries;
 use tenfour_placement::ClusterMap;
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{DiskId, Level, PlacementGroupId, ShardIndex, StripeId};
@@ -82,24 +82,19 @@ impl GcWorker {
             let after_stripe_id = previous_stripe_id(first_copy.key.stripe);
             let limit = 2 * meta_group_copies.len() as u32;
             for queried_meta_group_id in self.metadata.group_with_descendants(meta_group_id) {
-                let query = IndexQuery::StripeIds {
+                let query = queries::StripeIds {
                     placement_groups: placement_group_ids.clone(),
                     after: after_stripe_id,
                     up_to: last_stripe_id,
                     limit,
                 };
-                match self
+                let page = self
                     .metadata
                     .query(queried_meta_group_id, query)
                     .await?
-                    .response
-                {
-                    IndexResponse::StripeIds(page) => {
-                        placement_group_by_stripe
-                            .extend(page.into_iter().flat_map(|page| page.items));
-                    }
-                    _ => return Err(GcError::UnexpectedResponse),
-                }
+                    .response;
+
+                placement_group_by_stripe.extend(page.into_iter().flat_map(|page| page.items));
             }
         }
         let is_on_home_disk = |copy: &StoredCopy| {

@@ -41,9 +41,7 @@ mod trust;
 pub(crate) use trust::find_disk_unknown_to_metadata;
 
 use crate::OpenDisks;
-use crate::background::BackgroundTask;
 use crate::config::NodeConfig;
-use crate::rate_limiter::RateLimiter;
 use crate::store::DiskStore;
 use progress::{GcCounters, SweepStats};
 use std::collections::BTreeMap;
@@ -51,7 +49,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use sweep::DiskSweep;
 use tenfour_metadata_client::api::cluster::{GcProgress, StateMark};
-use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
+use tenfour_metadata_client::api::queries;
+use tenfour_metadata_client::jobs::BackgroundTask;
+use tenfour_metadata_client::jobs::{Job, JobKind};
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_rdma::Buffer;
 use tenfour_types::shard_service::ShardError;
@@ -74,16 +74,28 @@ impl GarbageCollector {
         metadata: Metadata,
     ) -> Self {
         let counters = Arc::<GcCounters>::default();
-        let scan_rate_limiter = RateLimiter::new(config.gc.copies_per_second);
-        let pause_between_rounds = config.gc.pause_between_rounds;
-        let worker_counters = Arc::clone(&counters);
+        let job = metadata
+            .job(JobKind::Collect)
+            .with_configured_limit(config.gc.copies_per_second);
         let worker = Arc::new(GcWorker {
             metadata,
-            scan_rate_limiter,
-            pause_between_rounds,
-            counters: worker_counters,
+            job: job.clone(),
+            pause_between_rounds: config.gc.pause_between_rounds,
+            counters: Arc::clone(&counters),
         });
-        let _task = BackgroundTask::spawn(worker.run_rounds_forever(open_disks.clone()));
+        let worker_disks = open_disks.clone();
+        // The sweeps outlive a pause or a panic of the task that started them.
+        let sweeps = Arc::<tokio::sync::Mutex<RunningSweeps>>::default();
+        let _task = job.spawn(move || {
+            let worker = Arc::clone(&worker);
+            let open_disks = worker_disks.clone();
+            let sweeps = Arc::clone(&sweeps);
+            async move {
+                worker
+                    .run_rounds_forever(open_disks, &mut *sweeps.lock().await)
+                    .await;
+            }
+        });
         Self {
             counters,
             open_disks,
@@ -107,7 +119,7 @@ impl GarbageCollector {
 /// The collector's state, shared by all rounds.
 struct GcWorker {
     metadata: Metadata,
-    scan_rate_limiter: RateLimiter,
+    job: Job,
     pause_between_rounds: Duration,
     counters: Arc<GcCounters>,
 }
@@ -132,10 +144,10 @@ enum GcError {
 /// The disks that a round sweeps. These are the disks that were open when the round started, except
 /// any whose earlier sweep is still running.
 type DisksToSweep = BTreeMap<DiskId, Arc<DiskStore<Buffer>>>;
-/// Sweeps that are waiting for an unresponsive disk. They are left running, because cancelling one
+/// Sweeps that have not finished, for example on an unresponsive disk. They are left running, because cancelling one
 /// would release its `lock_for_tombstoning` guard. The node could then tell repair that a copy
 /// exists while that copy's tombstone is still being written.
-type StalledSweeps = BTreeMap<DiskId, BackgroundTask<Result<SweepStats, GcError>>>;
+type RunningSweeps = BTreeMap<DiskId, BackgroundTask<Result<SweepStats, GcError>>>;
 
 /// Everything that determines a round's result. As long as these values do not change, another
 /// round would find no new garbage.
@@ -148,23 +160,22 @@ struct RoundInputs {
 }
 
 impl GcWorker {
-    async fn run_rounds_forever(self: Arc<Self>, open_disks: watch::Receiver<OpenDisks>) {
+    async fn run_rounds_forever(
+        self: Arc<Self>,
+        open_disks: watch::Receiver<OpenDisks>,
+        running_sweeps: &mut RunningSweeps,
+    ) {
         let mut previous_round_inputs = None;
-        let mut stalled_sweeps = StalledSweeps::new();
         loop {
-            stalled_sweeps.retain(|_, sweep_task| !sweep_task.is_finished());
+            running_sweeps.retain(|_, sweep_task| !sweep_task.is_finished());
             let disks: DisksToSweep = open_disks
                 .borrow()
                 .iter()
-                .filter(|(disk_id, _)| !stalled_sweeps.contains_key(*disk_id))
+                .filter(|(disk_id, _)| !running_sweeps.contains_key(*disk_id))
                 .map(|(disk_id, store)| (*disk_id, Arc::clone(store)))
                 .collect();
             match self
-                .run_round_if_inputs_changed(
-                    &disks,
-                    previous_round_inputs.as_ref(),
-                    &mut stalled_sweeps,
-                )
+                .run_round_if_inputs_changed(&disks, previous_round_inputs.as_ref(), running_sweeps)
                 .await
             {
                 Ok(round_inputs) => previous_round_inputs = Some(round_inputs),
@@ -183,7 +194,7 @@ impl GcWorker {
         self: &Arc<Self>,
         disks: &DisksToSweep,
         previous_round_inputs: Option<&RoundInputs>,
-        stalled_sweeps: &mut StalledSweeps,
+        running_sweeps: &mut RunningSweeps,
     ) -> Result<RoundInputs, GcError> {
         let mut round_inputs = self.fetch_round_inputs(disks).await?;
         if previous_round_inputs == Some(&round_inputs) {
@@ -198,9 +209,10 @@ impl GcWorker {
             .filter(|(_, store)| store.is_fully_functional())
         {
             let stall_signal = Arc::<Notify>::default();
-            let mut sweep_task = BackgroundTask::spawn(
+            let sweep_task = BackgroundTask::spawn(
                 Arc::clone(self).sweep_disk(Arc::clone(store), Arc::clone(&stall_signal)),
             );
+            let sweep_task = running_sweeps.entry(*disk_id).or_insert(sweep_task);
             let sweep_result = tokio::select! {
                 sweep_result = sweep_task.join() => Some(sweep_result),
                 () = stall_signal.notified() => None,
@@ -208,6 +220,9 @@ impl GcWorker {
             match sweep_result {
                 Some(Ok(Ok(stats))) => round_stats.add(stats),
                 Some(Ok(Err(error))) => last_error = Some(error),
+                Some(Err(error)) if error.is_panic() => {
+                    std::panic::resume_unwind(error.into_panic())
+                }
                 Some(Err(error)) => last_error = Some(error.into()),
                 None => {
                     tracing::warn!(
@@ -215,7 +230,6 @@ impl GcWorker {
                         "disk is not responding; garbage collection continues on the other disks"
                     );
                     round_inputs.shard_counts.remove(disk_id);
-                    stalled_sweeps.insert(*disk_id, sweep_task);
                 }
             }
         }
@@ -249,14 +263,11 @@ impl GcWorker {
                 .metadata
                 .query(
                     meta_group_id,
-                    IndexQuery::StripeStates {
+                    queries::StripeStates {
                         stripes: Vec::new(),
                     },
                 )
                 .await?;
-            if !matches!(response.response, IndexResponse::StripeStates(_)) {
-                return Err(GcError::UnexpectedResponse);
-            }
             applied_indexes.insert(meta_group_id, response.applied_index);
         }
         // Count shards only on the disks in service, because the other disks are not swept.

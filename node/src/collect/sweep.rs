@@ -44,10 +44,7 @@ impl DiskSweep<'_> {
         let mut garbage_candidates = Vec::new();
         loop {
             let page = self.read_copy_page(cursor).await?;
-            self.worker
-                .scan_rate_limiter
-                .acquire(page.copies.len())
-                .await;
+            self.worker.job.throttle(page.copies.len()).await;
             let copies_needing_lookup = self
                 .worker
                 .find_copies_needing_lookup(&home_slots, page.copies)

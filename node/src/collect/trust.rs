@@ -21,9 +21,9 @@ use super::{GcError, GcWorker};
 use crate::OpenDisks;
 use crate::store::{DiskStore, MetadataIncarnation};
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_metadata_client::api::cluster::{ClusterSuccess, StateMark};
-use tenfour_metadata_client::api::{ClusterCommand, ClusterQuery, ClusterResponse};
+use tenfour_metadata_client::api::queries;
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_types::{DiskId, Epoch, MetaGroupId};
 
@@ -38,15 +38,12 @@ pub(crate) async fn find_disk_unknown_to_metadata(
 ) -> Result<Option<DiskId>, MetadataError> {
     // Bypass the cached map, which may date from before the reinitialisation. Such a map has a
     // higher epoch than any map from the new service, so a refresh would never replace it.
-    let map = match metadata
-        .cluster_query(ClusterQuery::Map {
+    let map = metadata
+        .cluster_query(queries::Map {
             known_epoch: Epoch(0),
         })
         .await?
-    {
-        ClusterResponse::Map(Some(map)) => map,
-        _ => Arc::default(),
-    };
+        .unwrap_or_default();
     let unknown_disks: Vec<_> = disks
         .values()
         .filter(|store| !map.disks.contains_key(&store.id()))
@@ -54,11 +51,8 @@ pub(crate) async fn find_disk_unknown_to_metadata(
     if unknown_disks.is_empty() {
         return Ok(None);
     }
-    let was_restored = match metadata
-        .cluster_query(ClusterQuery::BackupsBeforeRestore)
-        .await
-    {
-        Ok(response) => response != ClusterResponse::BackupsBeforeRestore(None),
+    let was_restored = match metadata.cluster_query(queries::BackupsBeforeRestore).await {
+        Ok(last_backup) => last_backup.is_some(),
         // The cluster's feature level is too low for this query. Assume a restore, so that no
         // reinitialisation is reported by mistake.
         Err(MetadataError::FeatureLevelTooLow { .. }) => true,
@@ -67,10 +61,7 @@ pub(crate) async fn find_disk_unknown_to_metadata(
     if was_restored {
         return Ok(None);
     }
-    let state_mark = match metadata.cluster_query(ClusterQuery::StateMark).await? {
-        ClusterResponse::StateMark(state_mark) => state_mark,
-        _ => None,
-    };
+    let state_mark = metadata.cluster_query(queries::StateMark).await?;
     if state_mark.is_some_and(|state_mark| state_mark.adopts_all_shards) {
         return Ok(None);
     }
@@ -93,10 +84,8 @@ impl GcWorker {
     /// Returns the mark of the current metadata state. Assigns a random mark if the state has none
     /// yet.
     pub(super) async fn get_or_assign_state_mark(&self) -> Result<StateMark, GcError> {
-        match self.metadata.cluster_query(ClusterQuery::StateMark).await? {
-            ClusterResponse::StateMark(Some(state_mark)) => return Ok(state_mark),
-            ClusterResponse::StateMark(None) => {}
-            _ => return Err(GcError::UnexpectedResponse),
+        if let Some(state_mark) = self.metadata.cluster_query(queries::StateMark).await? {
+            return Ok(state_mark);
         }
         let state_mark = StateMark {
             id: rand::random(),

@@ -73,7 +73,7 @@ impl ReconstructionHelper {
             .try_reserve_memory(reconstruction_input_bytes(&row))
             .ok_or(ShardError::Overloaded)?;
         let time_limit = RECONSTRUCT_TIMEOUT.scaled();
-        if !self.resources.bandwidth_limiter.can_finish_within(
+        if !self.resources.job.limiter().can_finish_within(
             row.shape().data_shard_count() * row.shard_bytes(),
             time_limit / 2,
         ) {

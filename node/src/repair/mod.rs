@@ -26,8 +26,9 @@
 //! - After a map change, a scan of the stripe table is trusted only if every metadata group had
 //!   committed the change before the scan started.
 //! - Shards are immutable and identified by digest, so storing one twice is harmless.
-//! - Repair sends only two metadata commands. One marks slot moves as complete, and the other
-//!   records that shards are back on their home disks. The metadata service validates each command
+//! - Repair changes the metadata with three commands. `SlotsRepaired` marks slot moves as complete,
+//!   `ClearOverrides` records that shards are back on their home disks, and `SpreadShards` records
+//!   copies that [`spread`] moved. The metadata service validates each command
 //!   against its current state. It does not apply a command to a slot that has moved since the
 //!   command's map epoch.
 //!
@@ -55,9 +56,7 @@ mod work;
 pub(crate) use help::ReconstructionHelper;
 
 use crate::OpenDisks;
-use crate::background::BackgroundTask;
 use crate::config::NodeConfig;
-use crate::stripe_table::RowFetchError;
 use postponed::PostponedShards;
 use progress::RepairCounters;
 use resources::RepairResources;
@@ -66,6 +65,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tenfour_metadata_client::api::cluster::RepairProgress;
+use tenfour_metadata_client::jobs::BackgroundTask;
+use tenfour_metadata_client::jobs::JobKind;
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_types::Scaled;
 use tokio::sync::watch;
@@ -96,25 +97,33 @@ impl RepairTask {
         metadata: Metadata,
     ) -> Self {
         let counters = Arc::<RepairCounters>::default();
-        let resources = Arc::new(RepairResources::new(config, &counters));
+        let resources = Arc::new(RepairResources::new(
+            config,
+            &counters,
+            metadata.job(JobKind::Repair),
+        ));
         let helper = ReconstructionHelper {
             resources: Arc::clone(&resources),
             open_disks: open_disks.clone(),
             metadata: metadata.clone(),
         };
-        let worker = RepairWorker {
-            config: config.clone(),
-            disks: OpenDisks::default(),
-            metadata,
-            resources,
-            counters: Arc::clone(&counters),
-            deferred_slots: DeferredSlots::default(),
-            postponed_shards: PostponedShards::default(),
-        };
+        let config = config.clone();
+        let task = resources.job.clone().spawn(move || {
+            let worker = RepairWorker {
+                config: config.clone(),
+                disks: OpenDisks::default(),
+                metadata: metadata.clone(),
+                resources: Arc::clone(&resources),
+                counters: Arc::clone(&resources.counters),
+                deferred_slots: DeferredSlots::default(),
+                postponed_shards: PostponedShards::default(),
+            };
+            worker.run_rounds_forever(open_disks.clone())
+        });
         Self {
             counters,
             helper: Arc::new(helper),
-            _task: BackgroundTask::spawn(worker.run_rounds_forever(open_disks)),
+            _task: task,
         }
     }
 
@@ -151,10 +160,6 @@ struct RepairWorker {
 enum RoundError {
     #[error("metadata request failed: {0}")]
     Metadata(#[from] MetadataError),
-    #[error("failed to read the stripe table: {0}")]
-    StripeTable(#[from] RowFetchError),
-    #[error("unexpected response type from the metadata service")]
-    UnexpectedResponse,
     #[error("failed to allocate registered memory for repair: {0}")]
     Memory(#[from] tenfour_rdma::OpenError),
     #[error("the repair of a stripe panicked")]
@@ -163,6 +168,8 @@ enum RoundError {
 
 impl RepairWorker {
     async fn run_rounds_forever(mut self, open_disks: watch::Receiver<OpenDisks>) {
+        // A pause or a panic may have interrupted a round.
+        self.counters.end_round();
         let mut next_spread_at = Instant::now();
         loop {
             self.disks.clone_from(&open_disks.borrow());

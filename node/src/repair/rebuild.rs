@@ -23,7 +23,6 @@ use super::sources::{
     reconstruction_input_bytes,
 };
 use crate::peer::{FetchError, RESPONSE_TIMEOUT};
-use crate::rate_limiter::RateLimiter;
 use crate::store::{ShardKey, VerifiedRecord};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
@@ -31,6 +30,7 @@ use std::iter;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_erasure::block_sums;
+use tenfour_metadata_client::jobs::RateLimiter;
 use tenfour_placement::ClusterMap;
 use tenfour_rdma::Buffer;
 use tenfour_types::limits::PARITY_SHARDS;
@@ -288,11 +288,7 @@ impl RepairContext {
                 .ok()?;
             let is_urgent =
                 shard_to_repair.override_disk.is_some() || source_disks == SourceDisks::Poisoned;
-            let limiter = if is_urgent {
-                &self.sources.resources.bandwidth_limiter
-            } else {
-                &self.rebalance_limiter
-            };
+            let rebalance_limiter = (!is_urgent).then_some(&self.rebalance_limiter);
             let row_and_index = (row, shard_to_repair.index);
             let result = self
                 .sources
@@ -301,7 +297,7 @@ impl RepairContext {
                     holder_disk_id,
                     record_buffer,
                     payload_offset,
-                    limiter,
+                    rebalance_limiter,
                     VerifyMode::EachShard,
                 )
                 .await;

@@ -11,11 +11,11 @@ use super::peers::PeerConnections;
 use super::progress::RepairCounters;
 use crate::config::NodeConfig;
 use crate::peer::{FetchError, open_client_domain};
-use crate::rate_limiter::RateLimiter;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
 use tenfour_erasure::Codec;
+use tenfour_metadata_client::jobs::Job;
 use tenfour_rdma::{Buffer, OpenError, Pool};
 use tenfour_types::Scaled;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -32,7 +32,7 @@ const HELPER_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) struct RepairResources {
     config: NodeConfig,
     pool_state: Mutex<PoolState>,
-    pub(super) bandwidth_limiter: RateLimiter,
+    pub(super) job: Job,
     pub(super) latencies: DiskLatencies,
     pub(super) counters: Arc<RepairCounters>,
     pub(super) codec: Arc<dyn Codec>,
@@ -54,11 +54,11 @@ pub(super) struct RepairPool {
 }
 
 impl RepairResources {
-    pub(super) fn new(config: &NodeConfig, counters: &Arc<RepairCounters>) -> Self {
+    pub(super) fn new(config: &NodeConfig, counters: &Arc<RepairCounters>, job: Job) -> Self {
         Self {
             config: config.clone(),
             pool_state: Mutex::default(),
-            bandwidth_limiter: RateLimiter::new(config.repair.bytes_per_second),
+            job: job.with_configured_limit(config.repair.bytes_per_second),
             latencies: DiskLatencies::default(),
             counters: Arc::clone(counters),
             codec: tenfour_erasure::best_codec(),

@@ -28,7 +28,7 @@ use crate::stripe_table::fetch_stripe_row;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use tenfour_metadata_client::api::cluster::ClusterStatus;
-use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse};
+use tenfour_metadata_client::api::queries;
 use tenfour_placement::ClusterMap;
 use tenfour_types::{DiskId, Epoch, StripeId, StripeRow};
 use tokio::time::Instant;
@@ -72,11 +72,7 @@ impl<'a> RepairRound<'a> {
         if is_idle && self.has_no_misplaced_shards().await? {
             return Ok(self.record_outcome(worker.metadata.map().epoch, FailedShards::default()));
         }
-        let ClusterResponse::Status(status) =
-            worker.metadata.cluster_query(ClusterQuery::Status).await?
-        else {
-            return Err(RoundError::UnexpectedResponse);
-        };
+        let status = worker.metadata.cluster_query(queries::Status).await?;
         let unwritable_disks = full_or_unhealthy_disks(&status);
         let ClusterStatus {
             map,

@@ -9,7 +9,6 @@
 use super::resources::{RepairPool, RepairResources};
 use crate::OpenDisks;
 use crate::peer::{FetchError, RESPONSE_TIMEOUT};
-use crate::rate_limiter::RateLimiter;
 use crate::store::{
     DiskStore, FetchRange as Range, FetchedBlocks, ReadOptions, ShardKey, fetch_buffer_bytes,
 };
@@ -17,6 +16,7 @@ use futures::future::join_all;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_erasure::{Codec, reconstruct_shortened, verify_blocks};
+use tenfour_metadata_client::jobs::RateLimiter;
 use tenfour_placement::ClusterMap;
 use tenfour_rdma::Buffer;
 use tenfour_types::level::VERIFY_AT_READER_LEVEL;
@@ -223,15 +223,8 @@ impl ShardSources {
             let result = match self.local_disks.get(&holder_disk_id) {
                 Some(store) => read_local(store, row, index, buffer, verify_mode).await,
                 None => {
-                    self.fetch_remote(
-                        (row, index),
-                        holder_disk_id,
-                        buffer,
-                        0,
-                        &self.resources.bandwidth_limiter,
-                        verify_mode,
-                    )
-                    .await
+                    self.fetch_remote((row, index), holder_disk_id, buffer, 0, None, verify_mode)
+                        .await
                 }
             };
             match result {
@@ -250,7 +243,7 @@ impl ShardSources {
         holder_disk_id: DiskId,
         mut payload_buffer: Buffer,
         payload_offset: usize,
-        limiter: &RateLimiter,
+        rebalance_limiter: Option<&RateLimiter>,
         verify_mode: VerifyMode,
     ) -> Result<FetchedShard, FetchError> {
         let shard_bytes = row.shard_bytes();
@@ -269,7 +262,13 @@ impl ShardSources {
             .get()
             .and_then(Option::as_ref)
             .ok_or(FetchError::ConnectionLost)?;
-        limiter.acquire(shard_bytes).await;
+        match rebalance_limiter {
+            // Rebalancing has a limit of its own, unless an operator has limited all of repair.
+            Some(limiter) if self.resources.job.operator_limit().is_none() => {
+                limiter.acquire(shard_bytes).await;
+            }
+            _ => self.resources.job.throttle(shard_bytes).await,
+        }
         let shard_ref = ShardRef {
             stripe: row.id,
             index,
@@ -359,7 +358,7 @@ impl ShardSources {
             .and_then(Option::as_ref)
             .ok_or(FetchError::ConnectionLost)?;
         let shard_bytes = range.len();
-        self.resources.bandwidth_limiter.acquire(shard_bytes).await;
+        self.resources.job.throttle(shard_bytes).await;
         let make_request = |request_id, destination| ToNode::Reconstruct {
             request_id,
             stripe_row: Box::new(row.clone()),

@@ -27,14 +27,13 @@ use crate::store::ShardKey;
 use std::collections::BTreeSet;
 use tenfour_metadata_client::api::cluster::ClusterStatus;
 use tenfour_metadata_client::api::index::{DisplacedShard, STRIPES_MAX};
-use tenfour_metadata_client::api::{
-    ClusterQuery, ClusterResponse, Envelope, IndexCommand, IndexQuery, IndexResponse,
-};
+use tenfour_metadata_client::api::queries;
+use tenfour_metadata_client::api::{Envelope, IndexCommand};
 use tenfour_placement::ClusterMap;
 use tenfour_types::level::INDEX_COMMAND_COUNTS;
 use tenfour_types::record::RECORD_BYTES_MAX;
 use tenfour_types::shard_service::DiskStatus;
-use tenfour_types::{CommandId, ConfigVersion, DiskId, LeaseId, Scaled, StripeRow};
+use tenfour_types::{CommandId, DiskId, LeaseId, Scaled, StripeRow};
 
 /// Maximum number of stripes spread per scan.
 const STRIPES_PER_SCAN_MAX: usize = 1024;
@@ -66,11 +65,7 @@ pub(super) async fn spread_shards(worker: &RepairWorker) -> Result<usize, RoundE
     if worker.metadata.level() < INDEX_COMMAND_COUNTS.level_of(&spread_command(Vec::new())) {
         return Ok(0);
     }
-    let ClusterResponse::Status(status) =
-        worker.metadata.cluster_query(ClusterQuery::Status).await?
-    else {
-        return Err(RoundError::UnexpectedResponse);
-    };
+    let status = worker.metadata.cluster_query(queries::Status).await?;
     let disk_statuses = || status.disks.values().flatten();
     let writable_disks: BTreeSet<DiskId> = disk_statuses()
         .filter(|disk_status| is_healthy_with_space(disk_status))
@@ -126,15 +121,11 @@ async fn find_spread_jobs(
     for meta_group_id in worker.metadata.index_groups() {
         let mut cursor = None;
         loop {
-            let query = IndexQuery::StripesWithOverrides {
+            let query = queries::StripesWithOverrides {
                 after: cursor,
                 limit: STRIPES_MAX as u32,
             };
-            let IndexResponse::Stripes(rows) =
-                worker.metadata.query(meta_group_id, query).await?.response
-            else {
-                return Err(RoundError::UnexpectedResponse);
-            };
+            let rows = worker.metadata.query(meta_group_id, query).await?.response;
             let Some(last_row) = rows.last() else { break };
             cursor = Some(last_row.id);
             for row in rows {
@@ -220,11 +211,7 @@ async fn commit_new_location(
         lease: LeaseId(0),
         sequence: 0,
     };
-    let envelope = Envelope {
-        id: command_id,
-        config_version: ConfigVersion(u64::MAX),
-        command,
-    };
+    let envelope = Envelope::internal(command_id, command);
     let response = worker.metadata.commit(row.id.meta_group, envelope).await?;
     Ok(response
         .inspect_err(|error| {

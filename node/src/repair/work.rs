@@ -15,16 +15,17 @@ use super::postponed::FailedShards;
 use super::rebuild::{RepairContext, RepairJob, RepairJobResult};
 use super::sources::ShardSources;
 use super::{RepairWorker, RoundError};
-use crate::rate_limiter::RateLimiter;
 use crate::stripe_table::fetch_stripe_row;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::api::index::DisplacedShard;
-use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse, Envelope, IndexCommand};
+use tenfour_metadata_client::api::queries;
+use tenfour_metadata_client::api::{Envelope, IndexCommand};
+use tenfour_metadata_client::jobs::RateLimiter;
 use tenfour_placement::ClusterMap;
-use tenfour_types::{CommandId, ConfigVersion, Epoch, LeaseId, MetaGroupId, Scaled, StripeId};
+use tenfour_types::{CommandId, Epoch, LeaseId, MetaGroupId, Scaled, StripeId};
 use tokio::task::JoinSet;
 
 /// Number of overrides that are cleared in one metadata command.
@@ -173,10 +174,10 @@ impl<'a> RoundScheduler<'a> {
             return;
         }
         self.rate_refreshed_at = Some(Instant::now());
-        if let Ok(ClusterResponse::Rebalancing(rebalancing)) = self
+        if let Ok(rebalancing) = self
             .worker
             .metadata
-            .cluster_query(ClusterQuery::Rebalancing)
+            .cluster_query(queries::Rebalancing)
             .await
         {
             let configured_rate = self.worker.config.repair.rebalance_bytes_per_second;
@@ -240,6 +241,10 @@ impl<'a> RoundScheduler<'a> {
             latency_sample,
         }) = job_result
         else {
+            self.worker
+                .resources
+                .job
+                .record_panic(Box::new("the repair of a stripe panicked"));
             return Err(RoundError::StripeRepairPanicked);
         };
         self.bytes_in_flight = self.bytes_in_flight.saturating_sub(row.shard_bytes());
@@ -291,11 +296,7 @@ impl<'a> RoundScheduler<'a> {
                 lease: LeaseId(0),
                 sequence: 0,
             };
-            let envelope = Envelope {
-                id: command_id,
-                config_version: ConfigVersion(u64::MAX),
-                command,
-            };
+            let envelope = Envelope::internal(command_id, command);
             if let Err(error) = self.worker.metadata.commit(meta_group_id, envelope).await? {
                 tracing::warn!(group = %meta_group_id, %error, "failed to record that repaired shards are back on their assigned disks; will retry");
             }

@@ -22,7 +22,6 @@ mod scrubber;
 mod state;
 
 use crate::OpenDisks;
-use crate::background::BackgroundTask;
 use crate::config::{NodeConfig, ScrubConfig};
 use crate::store::DiskStore;
 use progress::ScrubCounters;
@@ -32,6 +31,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::cluster::ScrubProgress;
+use tenfour_metadata_client::jobs::BackgroundTask;
+use tenfour_metadata_client::jobs::JobKind;
 use tenfour_rdma::Buffer;
 use tenfour_types::DiskId;
 use tokio::sync::watch;
@@ -105,6 +106,7 @@ impl NodeScrubbers {
 }
 
 /// Starts a scrubber for each disk as it opens.
+#[derive(Clone)]
 struct ScrubberSpawner {
     config: ScrubConfig,
     metadata: Metadata,
@@ -119,16 +121,23 @@ impl ScrubberSpawner {
             let disks = open_disks.borrow_and_update().clone();
             for (disk_id, store) in disks {
                 scrubber_tasks.entry(disk_id).or_insert_with(|| {
-                    let metadata = self.metadata.clone();
-                    let counters = Arc::clone(&self.counters);
-                    let scrubber = DiskScrubber::new(
-                        store,
-                        metadata,
-                        self.config,
-                        counters,
-                        self.latest_request_number.clone(),
-                    );
-                    BackgroundTask::spawn(scrubber.run())
+                    let spawner = self.clone();
+                    self.metadata.job(JobKind::Scrub).spawn(move || {
+                        let Self {
+                            config,
+                            metadata,
+                            counters,
+                            latest_request_number,
+                        } = spawner.clone();
+                        DiskScrubber::new(
+                            Arc::clone(&store),
+                            metadata,
+                            config,
+                            counters,
+                            latest_request_number,
+                        )
+                        .run()
+                    })
                 });
             }
             if open_disks.changed().await.is_err() {

@@ -21,12 +21,14 @@
 
 mod compute;
 mod fetch_many;
+mod loans;
 
 use super::SharedNodeState;
 use super::copies::{PENDING_PAGES_MAX, spawn_list_page};
 use super::delivery::GatewayDeliveries;
 use super::responses::{FetchReply, FetchRequest, PendingResponse, StorageResponse};
 use super::staging::SlotReservation;
+use crate::store::DiskStore;
 use crate::store::{
     Durable, FetchRange, FetchedBlocks, ReadOptions, ShardKey, StoreOutcome, VerifiedRecord,
     fetch_buffer_bytes,
@@ -44,7 +46,7 @@ use tenfour_rdma::{
 };
 use tenfour_types::Wire;
 use tenfour_types::limits::SHARD_BYTES_MAX;
-use tenfour_types::record::{BLOCK_TABLE_OFFSET, RECORD_BYTES_MAX};
+use tenfour_types::record::BLOCK_TABLE_OFFSET;
 use tenfour_types::shard_service::{FromNode, ShardError, ShardRef, TOPOLOGY_CHUNK_BYTES, ToNode};
 use tokio::sync::{mpsc, watch};
 
@@ -61,6 +63,10 @@ const VERIFY_SHARDS_MAX: usize = 256;
 /// large one would delay the reader thread's other reads.
 const READER_THREAD_TCP_BYTES_MAX: u32 = 64 << 10;
 
+/// Records from this size on are verified in tasks of their own, so that one connection can use
+/// several cores.
+const PARALLEL_VERIFY_BYTES_MIN: u32 = 256 << 10;
+
 struct PendingVerifyRequest {
     results: Vec<Result<(), ShardError>>,
     remaining_count: usize,
@@ -72,7 +78,12 @@ pub(super) struct PeerSession {
     node_state: Arc<SharedNodeState>,
     connection: Connection,
     pool: Pool,
-    _slot_reservation: SlotReservation,
+    slot_reservation: SlotReservation,
+    /// The indexes of the slots that the peer has returned, which loans use again.
+    unused_slot_indexes: Vec<u16>,
+    pending_loan: Option<loans::PendingLoan>,
+    /// Set once the peer has shown that it understands loans.
+    recalls: Option<watch::Receiver<u64>>,
     staging_slot_grants: Vec<Option<Grant<Unsealed>>>,
     response_tx: mpsc::UnboundedSender<StorageResponse>,
     response_rx: mpsc::UnboundedReceiver<StorageResponse>,
@@ -122,7 +133,10 @@ impl PeerSession {
             node_state,
             pool: connection.pool().clone(),
             connection,
-            _slot_reservation: slot_reservation,
+            slot_reservation,
+            unused_slot_indexes: Vec::new(),
+            pending_loan: None,
+            recalls: None,
             staging_slot_grants: Vec::new(),
             response_tx,
             response_rx,
@@ -184,6 +198,8 @@ impl PeerSession {
                     Received::Message(message) => self.on_message(&message).await?,
                 },
                 memory = wait_for_buffer_lease(&mut self.pending_buffer_lease) => self.on_buffer_leased(memory).await?,
+                () = loans::wait_for_next_attempt(self.pending_loan) => self.try_to_lend().await?,
+                share_bytes = loans::wait_for_recall(&mut self.recalls) => self.send_message(&FromNode::RecallSlots { share_bytes }).await?,
                 () = wait_for_stop(stop_receiver) => return Ok(()),
             }
         }
@@ -214,9 +230,10 @@ impl PeerSession {
         if let Some(header) = buffer.get_mut(..BLOCK_TABLE_OFFSET) {
             header.fill(0);
         }
+        let slot_bytes = buffer.len();
         let result = self
             .connection
-            .grant_write(buffer, 0..RECORD_BYTES_MAX, GRANT_TTL_UNLIMITED);
+            .grant_write(buffer, 0..slot_bytes, GRANT_TTL_UNLIMITED);
         Ok(result.map_err(|rejection| rejection.error)?)
     }
 
@@ -238,44 +255,29 @@ impl PeerSession {
         let grant = grant.ok_or(SessionError::Protocol(
             "write to a staging slot that was not granted",
         ))?;
-        let slot_buffer = grant.seal().await.into_buffer();
-        let record = match VerifiedRecord::verify(slot_buffer, written_bytes as usize) {
-            Ok(record) => record,
-            Err((slot_buffer, error)) => {
-                return self.on_stored(slot_index, slot_buffer, Err(error)).await;
-            }
-        };
-        let disk_id = record.header().disk;
-        let sender_epoch = record.header().epoch;
-        let Some(store) = self.node_state.disk(disk_id) else {
-            let error = self.node_state.epoch_check.to_stale_epoch_if_outdated(
-                self.node_state.unopened_disk_error(disk_id),
-                disk_id,
-                sender_epoch,
-            );
-            return self
-                .on_stored(slot_index, record.into_memory(), Err(error))
-                .await;
-        };
-        if let Err(error) = self
-            .node_state
-            .epoch_check
-            .check_store(disk_id, sender_epoch)
-        {
-            return self
-                .on_stored(slot_index, record.into_memory(), Err(error))
-                .await;
-        }
+        let node_state = Arc::clone(&self.node_state);
         let pending_response = self.new_pending_response();
-        store.store_record(
-            record,
-            Box::new(move |outcome| {
+        let store = async move {
+            let slot_buffer = grant.seal().await.into_buffer();
+            let respond = move |outcome| {
                 pending_response.send(StorageResponse::Stored {
                     staging_slot_index: slot_index,
                     outcome,
                 });
-            }),
-        );
+            };
+            match verify_for_disk(&node_state, slot_buffer, written_bytes as usize) {
+                Ok((store, record)) => store.store_record(record, Box::new(respond)),
+                Err((buffer, error)) => respond(StoreOutcome {
+                    buffer,
+                    result: Err(error),
+                }),
+            }
+        };
+        if written_bytes >= PARALLEL_VERIFY_BYTES_MIN {
+            tokio::spawn(store);
+        } else {
+            store.await;
+        }
         Ok(())
     }
 
@@ -463,6 +465,8 @@ impl PeerSession {
             ToNode::Verify { request_id, shards } => {
                 self.start_verify_request(request_id, &shards).await
             }
+            ToNode::BorrowSlots { count, slot_bytes } => self.on_borrow(count, slot_bytes).await,
+            ToNode::ReturnSlots { slot_indexes } => self.on_return(slot_indexes).await,
             ToNode::Status { request_id } => {
                 let disk_statuses = self.node_state.disk_statuses();
                 self.send_message(&FromNode::Status {
@@ -765,6 +769,33 @@ impl PeerSession {
             .post_send(Bytes::from(message.to_bytes()))
             .await?;
         Ok(())
+    }
+}
+
+/// Verifies a received record, and returns it with the disk that must store it.
+#[allow(clippy::type_complexity)]
+fn verify_for_disk(
+    node_state: &SharedNodeState,
+    slot_buffer: Buffer,
+    written_bytes: usize,
+) -> Result<(Arc<DiskStore<Buffer>>, VerifiedRecord<Buffer>), (Buffer, ShardError)> {
+    let record = VerifiedRecord::verify(slot_buffer, written_bytes)?;
+    let disk_id = record.header().disk;
+    let sender_epoch = record.header().epoch;
+    let epoch_check = &node_state.epoch_check;
+    let result = match node_state.disk(disk_id) {
+        Some(store) => epoch_check
+            .check_store(disk_id, sender_epoch)
+            .map(|()| store),
+        None => Err(epoch_check.to_stale_epoch_if_outdated(
+            node_state.unopened_disk_error(disk_id),
+            disk_id,
+            sender_epoch,
+        )),
+    };
+    match result {
+        Ok(store) => Ok((store, record)),
+        Err(error) => Err((record.into_memory(), error)),
     }
 }
 

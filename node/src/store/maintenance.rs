@@ -390,9 +390,7 @@ impl<D: Disk> MaintenanceWorker<D> {
                 |segment_number: &u32| state.truncated_segments.contains(segment_number);
             let recycled_segment_number =
                 recyclable_segments.iter().copied().min_by_key(is_truncated);
-            let unused_segment_number = (0..)
-                .find(|segment_number| !state.segments.contains_key(segment_number))
-                .unwrap_or(u32::MAX);
+            let unused_segment_number = state.unused_segment_number();
             (
                 recycled_segment_number,
                 recycled_segment_number.unwrap_or(unused_segment_number),

@@ -16,9 +16,10 @@ use std::ptr::{NonNull, null_mut};
 /// because accessing it can raise SIGBUS if huge pages run out.
 const TMPFS_MAGIC: i128 = 0x0102_1994;
 /// Limit on the resident size of one mapping. The peer's pages count toward this process's resident
-/// set once it has read them. When they exceed this limit, they are all released. Peers reuse their
-/// buffers, so a steady load usually stays below the limit and causes no page faults.
-const RESIDENT_BYTES_MAX: usize = 16 << 20;
+/// set once it has read them. When they exceed this limit, they are all released. They are shared and cost only page
+/// tables, whereas faulting them in again costs more than copying them. The limit therefore exceeds
+/// the pools of gateways and nodes.
+const RESIDENT_BYTES_MAX: usize = 1 << 30;
 /// Number of bytes that Linux maps per page fault by default (its fault-around size).
 const FAULT_AROUND_BYTES: usize = 64 << 10;
 

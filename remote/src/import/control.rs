@@ -16,13 +16,14 @@ use tenfour_metadata_client::api::cluster::BucketChange;
 use tenfour_metadata_client::api::index::{
     IMPORT_DOCUMENT, IMPORT_PROGRESS_GROUP, ImportProgress, IndexSuccess, TOMBSTONES_DOCUMENT,
 };
+use tenfour_metadata_client::api::queries;
 use tenfour_metadata_client::api::{
-    ClusterCommand, Envelope, IndexCommand, IndexQuery, IndexRejection, IndexResponse, UploadView,
+    ClusterCommand, Envelope, IndexCommand, IndexRejection, UploadView,
 };
 use tenfour_ops::identity::VersionIdentity;
 use tenfour_ops::{Backend, OpError, now_ms, upload};
 use tenfour_types::limits::LIST_KEYS_MAX;
-use tenfour_types::{BucketId, CommandId, ConfigVersion, Headers, LeaseId, ObjectKey};
+use tenfour_types::{BucketId, ConfigVersion, Headers, ObjectKey};
 
 /// Maximum number of attempts to remove tombstones. Each concurrent change to the cluster
 /// configuration forces another attempt.
@@ -51,14 +52,11 @@ async fn load_progress(
     metadata: &Metadata,
     bucket: BucketId,
 ) -> Result<Option<ImportProgress>, OpError> {
-    match metadata
-        .query(IMPORT_PROGRESS_GROUP, IndexQuery::ImportProgress { bucket })
+    let progress = metadata
+        .query(IMPORT_PROGRESS_GROUP, queries::ImportProgress { bucket })
         .await?
-        .response
-    {
-        IndexResponse::ImportProgress(progress) => Ok(progress.map(|progress| *progress)),
-        _ => Err(OpError::unexpected_response("ImportProgress")),
-    }
+        .response;
+    Ok(progress.map(|progress| *progress))
 }
 
 pub(super) async fn record_progress(
@@ -70,10 +68,7 @@ pub(super) async fn record_progress(
         updated_ms: now_ms(),
         ..progress
     });
-    let envelope = envelope_without_lease(
-        IndexCommand::RecordImportProgress { bucket, progress },
-        ConfigVersion(u64::MAX),
-    );
+    let envelope = Envelope::without_lease(IndexCommand::RecordImportProgress { bucket, progress });
     metadata.commit(IMPORT_PROGRESS_GROUP, envelope).await??;
     Ok(())
 }
@@ -83,12 +78,8 @@ fn envelope_without_lease(
     config_version: ConfigVersion,
 ) -> Envelope<IndexCommand> {
     Envelope {
-        id: CommandId {
-            lease: LeaseId(0),
-            sequence: 0,
-        },
         config_version,
-        command,
+        ..Envelope::without_lease(command)
     }
 }
 
@@ -197,17 +188,13 @@ impl Import {
         for group_id in self.metadata.index_groups() {
             let mut resume_after = None;
             loop {
-                let query = IndexQuery::Uploads {
+                let query = queries::Uploads {
                     bucket: self.bucket.id,
                     prefix: String::new(),
                     after: resume_after,
                     limit: LIST_KEYS_MAX as u32,
                 };
-                let IndexResponse::Uploads(uploads) =
-                    self.metadata.query(group_id, query).await?.response
-                else {
-                    return Err(OpError::unexpected_response("Uploads"));
-                };
+                let uploads = self.metadata.query(group_id, query).await?.response;
                 let Some(last_upload) = uploads.last() else {
                     break;
                 };

@@ -18,11 +18,11 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
 use tenfour_metadata_client::api::index::{ImportProgress, ImportScan, KeyImportState};
+use tenfour_metadata_client::jobs::{BackgroundTask, JobKind};
 use tenfour_ops::OpError;
 use tenfour_ops::transfer::{ReadError, WriteError};
 use tenfour_types::Scaled as _;
 use tokio::sync::{Semaphore, mpsc};
-use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
@@ -51,13 +51,7 @@ struct KeyCopyReport {
 
 /// The task that copies one key. Dropping this aborts the task. If the task returns an error, the
 /// whole pass is interrupted.
-struct KeyCopyTask(JoinHandle<Result<KeyCopyReport, ImportError>>);
-
-impl Drop for KeyCopyTask {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
+type KeyCopyTask = BackgroundTask<Result<KeyCopyReport, ImportError>>;
 
 impl Import {
     /// Continues the current pass until it is done. If the source or this cluster has an outage,
@@ -70,7 +64,10 @@ impl Import {
         }
         self.abort_uploads(UploadSelection::Abandoned).await?;
         let progress = Mutex::new(progress);
-        let limiter = Arc::new(TransferLimiter::new(self.settings.bytes_per_second));
+        let limiter = Arc::new(
+            TransferLimiter::new(self.settings.bytes_per_second)
+                .for_job(self.metadata.job(JobKind::Import)),
+        );
         let result = tokio::select! {
             result = self.copy_remaining_keys(&progress, &limiter) => result,
             Err(error) = self.count_source_versions(&progress) => Err(error),
@@ -179,9 +176,13 @@ impl Import {
         let last_key = progress.lock().copy_scan.last_key.clone();
         let collect_reports = async {
             while let Some(mut task) = task_receiver.recv().await {
-                let report = (&mut task.0)
-                    .await
-                    .map_err(|error| ImportError::Rejected(error.to_string()))??;
+                let report =
+                    task.join()
+                        .await
+                        .map_err(|error| match error.try_into_panic() {
+                            Ok(payload) => std::panic::resume_unwind(payload),
+                            Err(error) => ImportError::Rejected(error.to_string()),
+                        })??;
                 self.add_report_to_progress(&mut progress.lock(), report);
             }
             Ok(())
@@ -229,7 +230,7 @@ impl Import {
                     };
                     let limiter = limiter.clone();
                     let permit = concurrency_permits.clone().acquire_owned().await;
-                    let task = tokio::spawn(async move {
+                    let task = BackgroundTask::spawn(async move {
                         let _permit = permit;
                         match entry {
                             Ok((history, key_state)) => {
@@ -244,7 +245,7 @@ impl Import {
                     });
                     // Ignore the result: the receiver lives as long as this future, so the send
                     // cannot fail.
-                    drop(task_sender.send(KeyCopyTask(task)).await);
+                    drop(task_sender.send(task).await);
                 }
                 Ok(())
             };

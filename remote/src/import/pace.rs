@@ -4,6 +4,7 @@
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+use tenfour_metadata_client::jobs::Job;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep_until};
 
@@ -19,6 +20,8 @@ const BURST_WINDOW: Duration = Duration::from_millis(100);
 const PROGRESS_UPDATES_PER_SECOND: u64 = 10;
 
 pub(super) struct TransferLimiter {
+    /// Applies the limit that all of a gateway's imports share.
+    job: Option<Job>,
     bytes_per_second: Option<u64>,
     /// Transfers sleep until this time. At exactly the rate limit, it would take until then to
     /// receive all bytes received so far.
@@ -30,6 +33,7 @@ pub(super) struct TransferLimiter {
 impl TransferLimiter {
     pub(super) fn new(bytes_per_second: Option<u64>) -> Self {
         Self {
+            job: None,
             bytes_per_second,
             throttled_until: Mutex::new(Instant::now()),
             memory_mib_permits: Semaphore::new(MEMORY_BUDGET_MIB),
@@ -37,8 +41,16 @@ impl TransferLimiter {
         }
     }
 
+    pub(super) fn for_job(self, job: Job) -> Self {
+        Self {
+            job: Some(job),
+            ..self
+        }
+    }
+
     pub(super) fn is_rate_limited(&self) -> bool {
-        self.bytes_per_second.is_some()
+        let job_limit = self.job.as_ref().and_then(Job::operator_limit);
+        self.bytes_per_second.is_some() || job_limit.is_some_and(|limit| limit > 0)
     }
 
     /// Waits until the memory budget allows a transfer of this size. Hold the permit during the
@@ -70,6 +82,9 @@ impl TransferLimiter {
     /// Accounts for bytes that were just received, and sleeps until the transfer rate is back
     /// within the limit.
     pub(super) async fn throttle(&self, bytes: usize) {
+        if let Some(job) = &self.job {
+            job.throttle(bytes).await;
+        }
         if let Some(rate) = self.bytes_per_second {
             let wake_at = {
                 let mut throttled_until = self.throttled_until.lock();

@@ -22,6 +22,7 @@ use super::upload::ReplicaUpload;
 use crate::client::{ListedVersion, Method, ObjectHead};
 use std::sync::Arc;
 use tenfour_metadata_client::api::index::replication::{TaskChange, TaskWithDestinationIds};
+use tenfour_metadata_client::jobs::JobKind;
 use tenfour_ops::attributes::join_attributes;
 use tenfour_ops::encryption::request_headers::{
     ENCRYPTION_CONTEXT_HEADER, KMS_KEY_ID_HEADER, SSE_METHOD_HEADER,
@@ -472,6 +473,10 @@ impl VersionTransfer<'_> {
         original: &OriginalVersion,
         multipart_claim: Option<&Claim<'_>>,
     ) -> Result<Option<String>, ReplicationFailure> {
+        if let OriginalVersion::Object { manifest, .. } = original {
+            let job = self.source.host().metadata().job(JobKind::Replication);
+            job.throttle(manifest.size as usize).await;
+        }
         let headers = self.replica_request_headers(original);
         let OriginalVersion::Object { manifest, .. } = original else {
             let request = self.destination_bucket.request(Method::DELETE, self.key());

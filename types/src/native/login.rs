@@ -52,12 +52,14 @@ const CRC64_MARKER: [u8; 8] = *b"CRC64SUM";
 /// Prefix of the client's nonce if it supports direct reads, in which nodes write to the client
 /// without going through the gateway.
 const DIRECT_READS_MARKER: [u8; 8] = *b"DIRECTRD";
+/// Follows the first 8 bytes of the nonce of a gateway that accepts requests with options.
+const OPTIONS_MARKER: [u8; 4] = *b"OPTS";
 
 /// Each side's first message: 3 bytes of magic, the version and a nonce.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Greeting {
     pub version: u8,
-    /// Random bytes, never reused. The first 8 and the last 8 bytes may be replaced with markers
+    /// Random bytes, never reused. The first 12 and the last 8 bytes may be replaced with markers
     /// that announce optional features.
     pub nonce: [u8; 32],
 }
@@ -95,6 +97,16 @@ impl Greeting {
     /// Whether the gateway accepts [`super::crc64_digest`] and [`super::Operation::GetCrc64`].
     pub fn accepts_crc64(&self) -> bool {
         self.nonce.starts_with(&CRC64_MARKER)
+    }
+
+    /// Marks a gateway's greeting as accepting [`super::ToGateway::RequestWithOptions`].
+    pub fn with_request_options(mut self) -> Self {
+        self.nonce[8..12].copy_from_slice(&OPTIONS_MARKER);
+        self
+    }
+
+    pub fn accepts_request_options(&self) -> bool {
+        self.nonce[8..12] == OPTIONS_MARKER
     }
 
     /// Marks a client's greeting as supporting direct reads.

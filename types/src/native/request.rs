@@ -72,6 +72,62 @@ pub enum ToGateway {
         request_id: u32,
         grants: Vec<ChunkGrant>,
     },
+    /// A request with options. Sent only if the gateway's greeting offers them. The gateway responds
+    /// with `NotImplemented` to an option that it does not know, or that does not apply.
+    RequestWithOptions {
+        request_id: u32,
+        request: Request,
+        options: RequestOptions,
+    },
+}
+
+/// The options of a [`ToGateway::RequestWithOptions`].
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct RequestOptions {
+    /// As in [`ToGateway::RequestWithKey`].
+    pub customer_key: Option<CustomerKey>,
+    /// A set of the flags that this type defines.
+    pub flags: u64,
+}
+
+impl RequestOptions {
+    /// For `Put` and `UploadPart`: derive the ETag from the block checksums, instead of an MD5.
+    pub const FAST_ETAG: u64 = 1;
+
+    /// Returns the flags that apply to an operation.
+    pub fn flags_for(operation: &Operation) -> u64 {
+        match operation {
+            Operation::Put { .. } | Operation::UploadPart { .. } => Self::FAST_ETAG,
+            _ => 0,
+        }
+    }
+}
+
+impl ToGateway {
+    /// Returns the id, request and options of any request that may be sent in a request slot.
+    pub fn into_request(self) -> Option<(u32, Request, RequestOptions)> {
+        let with_key = |customer_key| RequestOptions {
+            customer_key,
+            flags: 0,
+        };
+        match self {
+            Self::Request {
+                request_id,
+                request,
+            } => Some((request_id, request, with_key(None))),
+            Self::RequestWithKey {
+                request_id,
+                request,
+                key,
+            } => Some((request_id, request, with_key(Some(key)))),
+            Self::RequestWithOptions {
+                request_id,
+                request,
+                options,
+            } => Some((request_id, request, options)),
+            _ => None,
+        }
+    }
 }
 
 /// An item of a `GetMany` request.

@@ -4,7 +4,7 @@
 use crate::response::ApiError;
 use serde::Serialize;
 use serde_json::{Value, json};
-use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse};
+use tenfour_metadata_client::api::queries;
 use tenfour_metadata_client::{Metadata, MetadataStatus};
 use tenfour_report::ReportError;
 
@@ -29,14 +29,10 @@ pub enum Deployment {
 
 /// Returns the metadata replicas and the restorable backups. The backups are listed newest first.
 pub async fn replicas_and_backups(metadata: &Metadata) -> Result<Value, ApiError> {
-    let (status, response) = tokio::try_join!(
-        metadata.status(),
-        metadata.cluster_query(ClusterQuery::Backups)
-    )
-    .map_err(ReportError::from)?;
-    let ClusterResponse::Backups(backups) = response else {
-        return Err(ReportError::UnexpectedResponse("the metadata service".to_owned()).into());
-    };
+    let (status, response) =
+        tokio::try_join!(metadata.status(), metadata.cluster_query(queries::Backups))
+            .map_err(ReportError::from)?;
+    let backups = response;
     let backups_json = backups.retained.iter().rev().map(|backup| json!({ "number": backup.number, "taken_ms": backup.taken_ms, "bytes": backup.bytes }));
     Ok(json!({ "replicas": replicas_json(&status), "backups": backups_json.collect::<Vec<_>>() }))
 }

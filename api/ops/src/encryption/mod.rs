@@ -307,6 +307,12 @@ impl WriteEncryption {
             .map(|(_, encryption)| encryption)
     }
 
+    pub fn data_key(&self) -> Option<&DataKey> {
+        self.data_key_and_params
+            .as_ref()
+            .map(|(data_key, _)| data_key)
+    }
+
     /// Attaches the data key to `source`, so that the PUT pipeline encrypts the source's data.
     pub fn attach_data_key<'a>(
         &'a self,

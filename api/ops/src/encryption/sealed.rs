@@ -39,6 +39,10 @@ impl ObjectSource for SourceWithDataKey<'_> {
         self.source.wants_md5()
     }
 
+    fn wants_fast_etag(&self) -> bool {
+        self.source.wants_fast_etag()
+    }
+
     fn wants_crc64(&self) -> bool {
         self.source.wants_crc64()
     }

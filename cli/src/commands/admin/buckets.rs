@@ -91,7 +91,6 @@ pub(crate) async fn create_bucket(
     .await
     .map_err(rejection_to_error)?;
     let name = name.clone();
-    let owner_id = owner_id;
     let created_ms = now_ms();
     // Use `CreateBucket` if the settings are the defaults, because a cluster that has not finished
     // its upgrade may reject the newer `CreateBucketWithSettings`.

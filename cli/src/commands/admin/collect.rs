@@ -3,8 +3,9 @@
 
 use crate::commands::session::{Session, outln};
 use anyhow::{Result, bail};
+use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_metadata_client::api::cluster::{ClusterSuccess, StateMark};
-use tenfour_metadata_client::api::{ClusterCommand, ClusterQuery, ClusterResponse};
+use tenfour_metadata_client::api::queries;
 
 /// Subcommands of `tenfour admin collect`.
 #[derive(clap::Subcommand, Clone, Debug)]
@@ -17,13 +18,7 @@ pub enum CollectCommand {
 pub async fn run(session: &Session, command: CollectCommand) -> Result<()> {
     let CollectCommand::Resume = command;
     let metadata = session.metadata().await?;
-    let ClusterResponse::StateMark(previous_state_mark) =
-        metadata.cluster_query(ClusterQuery::StateMark).await?
-    else {
-        bail!(
-            "failed to resume garbage collection: unexpected response type from the metadata service"
-        );
-    };
+    let previous_state_mark = metadata.cluster_query(queries::StateMark).await?;
     let new_state_mark = StateMark {
         id: rand::random(),
         adopts_all_shards: true,

@@ -82,6 +82,7 @@ async fn encrypt_objects(
     let access_request =
         Requester::new(&root.access_key, &root.secret_key).access_request(bucket_name, None);
     let scope = EncryptionScope {
+        single_commit_bytes_max: None,
         prefix: arguments.prefix.clone(),
         start_after: arguments.after.clone(),
         max_bytes_per_second: arguments.bandwidth.map(|size| size.0),

@@ -109,6 +109,16 @@ pub enum AdminCommand {
     /// Resume garbage collection after a metadata restore.
     #[command(subcommand)]
     Collect(CollectCommand),
+    /// Start, end or show planned maintenance. During maintenance, nodes that are down are not
+    /// taken out of the cluster, so their shards are not rebuilt.
+    Maintenance {
+        /// Start maintenance, or extend it, until this much time from now, such as 2h.
+        #[arg(long = "for", value_name = "PERIOD", conflicts_with = "end")]
+        period: Option<tenfour_report::units::Period>,
+        /// End maintenance now.
+        #[arg(long)]
+        end: bool,
+    },
     /// Show or change how fast shards move when the cluster grows or shrinks.
     Rebalance {
         /// Maximum number of slots that move concurrently. A slot is the unit of rebalancing. It
@@ -213,6 +223,9 @@ pub async fn run(session: &Session, command: AdminCommand) -> Result<()> {
             )
             .await
         }
+        AdminCommand::Maintenance { period, end } => {
+            super::jobs::maintain(session, period, end).await
+        }
         AdminCommand::Kms(command) => kms::run(session, command).await,
         AdminCommand::Collect(command) => collect::run(session, command).await,
         AdminCommand::CreatePlacementGroups { count } => lay_groups::run(session, count).await,
@@ -227,7 +240,10 @@ pub async fn run(session: &Session, command: AdminCommand) -> Result<()> {
     }
 }
 
-async fn commit_cluster_command(metadata: &Metadata, command: ClusterCommand) -> Result<()> {
+pub(super) async fn commit_cluster_command(
+    metadata: &Metadata,
+    command: ClusterCommand,
+) -> Result<()> {
     match metadata.cluster_command(command).await? {
         Ok(_) => Ok(()),
         Err(error) => bail!("the metadata service rejected the command: {error}"),

@@ -2,10 +2,11 @@
 
 use super::commit_cluster_command;
 use crate::commands::session::{Session, outln};
-use anyhow::{Result, bail};
+use anyhow::Result;
 use serde_json::json;
+use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_metadata_client::api::cluster::RebalanceRate;
-use tenfour_metadata_client::api::{ClusterCommand, ClusterQuery, ClusterResponse};
+use tenfour_metadata_client::api::queries;
 use tenfour_report::rebalancing::RemainingMoves;
 use tenfour_report::units::ByteSize;
 
@@ -20,13 +21,7 @@ pub(super) async fn set_and_show_limits(
     reset_to_defaults: bool,
 ) -> Result<()> {
     let metadata = &session.metadata().await?;
-    let ClusterResponse::Rebalancing(rebalancing) =
-        metadata.cluster_query(ClusterQuery::Rebalancing).await?
-    else {
-        bail!(
-            "failed to read the rebalancing limits: unexpected response type from the metadata service"
-        );
-    };
+    let rebalancing = metadata.cluster_query(queries::Rebalancing).await?;
     let base_limits = if reset_to_defaults {
         RebalanceRate::default()
     } else {

@@ -23,7 +23,7 @@ use tenfour_daemon::joining::{
     BundleRequest, JoinBundle, UPDATE_ATTEMPTS_MAX, host_document_update, try_update_documents,
 };
 use tenfour_daemon::mounts::require_disk_mounted;
-use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse};
+use tenfour_metadata_client::api::queries;
 use tenfour_metadata_client::{JoinToken, Metadata, MetadataClientOptions, request_join};
 use tenfour_rdma::ClusterKey;
 use tenfour_report::units::ByteSize;
@@ -388,11 +388,10 @@ async fn register_host(
 ) -> Result<HostAssignment> {
     metadata.status().await?;
     let cluster_map = metadata.refresh_map().await?;
-    let removed_node_ids = match metadata.cluster_query(ClusterQuery::RemovedIds).await? {
-        ClusterResponse::RemovedIds { nodes, .. } => {
-            nodes.iter().map(|node_id| node_id.0).collect()
-        }
-        _ => bail!("unexpected response type from the metadata service"),
+    let removed_node_ids = {
+        let (nodes, _) = metadata.cluster_query(queries::RemovedIds).await?;
+
+        nodes.iter().map(|node_id| node_id.0).collect()
     };
     let used_ids = UsedIds {
         node_ids: cluster_map.nodes.keys().map(|node_id| node_id.0).collect(),

@@ -1,9 +1,10 @@
 //! Command-line definitions of the operations. An operation is a command that acts on a running
-//! cluster: `status`, `top`, `admin`, `import` or `remote`. The admin API is generated from the
+//! cluster: `status`, `top`, `admin`, `job`, `import` or `remote`. The admin API is generated from the
 //! same definitions.
 
 use crate::commands::admin::{self, AdminCommand};
 use crate::commands::import::{self, ImportCommand};
+use crate::commands::jobs::{self, JobCommand};
 use crate::commands::remotes::{self, RemoteCommand};
 use crate::commands::session::Session;
 use crate::commands::status::{self, StatusArguments};
@@ -70,6 +71,13 @@ pub enum Operation {
         #[command(flatten)]
         connection: ConnectionArguments,
     },
+    /// Show, pause, resume or limit background jobs, such as repair and scrub.
+    Job {
+        #[command(subcommand)]
+        command: JobCommand,
+        #[command(flatten)]
+        connection: ConnectionArguments,
+    },
     /// Import buckets from another S3 store. Clients can use a bucket in this cluster while it is
     /// being imported.
     Import {
@@ -91,6 +99,7 @@ impl Operation {
     pub(super) fn connection(&self) -> &ConnectionArguments {
         let (Self::Status { connection, .. }
         | Self::Top { connection, .. }
+        | Self::Job { connection, .. }
         | Self::Import { connection, .. }
         | Self::Remote { connection, .. }
         | Self::Admin { connection, .. }) = self;
@@ -134,6 +143,7 @@ impl Operation {
         let result = match self {
             Self::Status { arguments, .. } => status::run(session, arguments).await,
             Self::Top { arguments, .. } => top::run(session, arguments).await,
+            Self::Job { command, .. } => Box::pin(jobs::run(session, command)).await,
             Self::Import { command, .. } => Box::pin(import::run(session, command)).await,
             Self::Remote { command, .. } => Box::pin(remotes::run(session, command)).await,
             Self::Admin { command, .. } => Box::pin(admin::run(session, *command)).await,

@@ -31,9 +31,10 @@ fn required_iam_action(command_path: &str, has_arguments: bool) -> Option<&'stat
     let path_segments: Vec<&str> = command_path.split('/').collect();
     let ["admin", ref admin_segments @ ..] = path_segments[..] else {
         return match path_segments[..] {
-            ["status" | "top"] | ["remote", "list"] | ["import", "status"] => {
+            ["status" | "top"] | ["remote" | "job", "list"] | ["import", "status"] => {
                 Some(GET_CLUSTER_ACTION)
             }
+            ["job", _] => Some(UPDATE_CLUSTER_ACTION),
             ["remote", _] => Some("tenfour:ManageRemotes"),
             ["import", "start" | "verify" | "finish" | "cancel"] => Some("tenfour:ManageImports"),
             _ => None,
@@ -45,18 +46,17 @@ fn required_iam_action(command_path: &str, has_arguments: bool) -> Option<&'stat
         ["usage" | "explain" | "check-policies"] | [_, "list" | "show" | "usage" | "status"] => {
             GET_CLUSTER_ACTION
         }
-        ["defaults" | "level" | "rebalance" | "split-group" | "move-group" | "stripes"]
-            if !has_arguments =>
-        {
-            GET_CLUSTER_ACTION
-        }
+        [
+            "defaults" | "maintenance" | "level" | "rebalance" | "split-group" | "move-group"
+            | "stripes",
+        ] if !has_arguments => GET_CLUSTER_ACTION,
         ["bucket" | "replication", _] | ["defaults" | "encrypt"] => "tenfour:ManageBuckets",
         ["quota", _] => "tenfour:ManageQuotas",
         ["kms", _] => "tenfour:ManageKeys",
         ["node" | "gateway" | "replica" | "collect", _]
         | [
             "level" | "rebalance" | "split-group" | "move-group" | "lay-groups" | "backup-metadata"
-            | "scrub" | "verify" | "stripes",
+            | "maintenance" | "scrub" | "verify" | "stripes",
         ] => UPDATE_CLUSTER_ACTION,
         _ => return None,
     })

@@ -1,9 +1,9 @@
 //! Reports the used node and disk ids, so that an operator can pick one that was never used.
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
-use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse};
+use tenfour_metadata_client::api::queries;
 use tenfour_metadata_client::{Metadata, MetadataError};
 
 /// First disk id of the range that the cluster assigns automatically.
@@ -28,8 +28,8 @@ impl UsedIds {
             disk_ids: cluster_map.disks.keys().map(|disk_id| disk_id.0).collect(),
             are_removed_ids_known: true,
         };
-        match metadata.cluster_query(ClusterQuery::RemovedIds).await {
-            Ok(ClusterResponse::RemovedIds { nodes, disks }) => {
+        match metadata.cluster_query(queries::RemovedIds).await {
+            Ok((nodes, disks)) => {
                 used_ids
                     .node_ids
                     .extend(nodes.iter().map(|node_id| node_id.0));
@@ -37,7 +37,6 @@ impl UsedIds {
                     .disk_ids
                     .extend(disks.iter().map(|disk_id| disk_id.0));
             }
-            Ok(_) => bail!("unexpected response type from the metadata service"),
             // During an upgrade, this query is unavailable until the cluster feature level has been
             // raised.
             Err(MetadataError::FeatureLevelTooLow { .. }) => used_ids.are_removed_ids_known = false,

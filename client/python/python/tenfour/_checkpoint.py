@@ -157,7 +157,7 @@ class CheckpointWriter(_Checkpoint, dcp.StorageWriter):  # type: ignore[misc, un
         can_defer = _inherits(planner, dcp.DefaultSavePlanner, "resolve_data", "lookup_object", "transform_object")
 
         def upload(path: str, contents: Any, results: list[WriteResult]) -> list[WriteResult]:
-            _retry_unknown(client.put_object, self.bucket, self._key_of(path), contents)
+            _retry_unknown(lambda: client.put_object(self.bucket, self._key_of(path), contents, etag="fast"))
             return results
 
         def serialize_and_upload(path: str, values: Resolved, capacity: int) -> list[WriteResult]:

@@ -326,6 +326,7 @@ class Client:
         mode: Literal["auto", "push", "pull"] = "auto",
         headers: Mapping[str, str] | None = None,
         encryption: Encryption | None = None,
+        etag: Literal["md5", "fast"] = "md5",
     ) -> Stored:
         """Stores an object. When the call returns, the object is durable and visible.
 
@@ -339,10 +340,14 @@ class Client:
             ``x-amz-object-lock-…``.
         :param encryption: ``AES256`` (SSE-S3), ``aws:kms`` (SSE-KMS with the default key) or a :class:`tenfour.KmsKey`. Defaults to the bucket's
             setting.
+        :param etag: ``fast`` asks for an ETag that is no MD5 of the data and ends in ``-1``, which saves the gateway most of its CPU time. It applies
+            over RDMA only. ``md5`` leaves the choice to the gateway's option ``etag``.
         """
+        if etag not in ("md5", "fast"):
+            raise ValueError(f"etag must be 'md5' or 'fast', not {etag!r}")
         stored_headers = _stored_headers(metadata, content_type, headers, encryption)
         memory = _numpy.as_memory(data)
-        return Stored(*self._native.put(bucket, key, memory, stored_headers, if_match, only_if_absent, mode))
+        return Stored(*self._native.put(bucket, key, memory, stored_headers, if_match, only_if_absent, mode, etag == "fast"))
 
     def get_object(
         self,

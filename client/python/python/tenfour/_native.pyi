@@ -57,6 +57,7 @@ class NativeClient:
         if_match: str | None,
         only_if_absent: bool,
         mode: str,
+        wants_fast_etag: bool,
     ) -> tuple[str, str, str, str | None]: ...
     def get(
         self, bucket: str, key: str, start: int, stop: int | None, if_match: str | None, version: str | None

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tenfour_rdma::{Buffer, Frozen, Grant, OperationError, Remote};
 use tenfour_types::Scaled;
+use tenfour_types::native::request::RequestOptions;
 use tenfour_types::native::{Request, ToGateway};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -43,6 +44,32 @@ impl Call {
             None => ToGateway::Request {
                 request_id: self.request_id,
                 request,
+            },
+        }
+    }
+
+    /// Like `build_message`, with the flags that apply to the request. Flags only make a request
+    /// cheaper, so a gateway that does not support them gets none.
+    pub(in crate::native) fn build_message_with_flags(
+        &self,
+        request: Request,
+        flags: u64,
+    ) -> ToGateway {
+        let flags = flags & RequestOptions::flags_for(&request.operation);
+        if flags == 0 || !self.link.accepts_request_options {
+            return self.build_message(request);
+        }
+        let customer_key = self
+            .link
+            .customer_key
+            .clone()
+            .filter(|_| request.takes_customer_key());
+        ToGateway::RequestWithOptions {
+            request_id: self.request_id,
+            request,
+            options: RequestOptions {
+                customer_key,
+                flags,
             },
         }
     }

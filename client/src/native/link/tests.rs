@@ -86,7 +86,7 @@ impl MockGatewayFixture {
             FrameVerifier::new([2; 32]),
             welcome,
             None,
-            DigestKind::Blake3,
+            Greeting::new([0; 32]),
             None,
         );
         if config.endpoints.is_empty() {
@@ -110,6 +110,7 @@ impl MockGatewayFixture {
         Self {
             client: Client {
                 inner: Arc::new(inner),
+                request_flags: 0,
             },
             link,
             gateway_connection,

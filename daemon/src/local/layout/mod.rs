@@ -420,7 +420,7 @@ impl ClusterLayout {
             }],
             // Use a smaller shard buffer pool than the default, because all nodes share this
             // machine's memory.
-            staging: ByteSize::from_mib(96),
+            staging: Some(ByteSize::from_mib(96)),
             client_listen: if direct_reads {
                 self.node_client_listen_option(node_id, socket_directory)
             } else {

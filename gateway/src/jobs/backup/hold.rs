@@ -20,10 +20,11 @@ use crate::gateway::Gateway;
 use tenfour_metadata_client::MetadataError;
 use tenfour_metadata_client::api::backup::BACKUP_LEASE_HOLDER;
 use tenfour_metadata_client::api::cluster::ClusterSuccess;
+use tenfour_metadata_client::api::queries;
 use tenfour_metadata_client::api::{
     BackupInfo, ClusterCommand, ClusterQuery, ClusterResponse, Envelope, IndexCommand, Watermark,
 };
-use tenfour_types::{ConfigVersion, LeaseId, MetaGroupId};
+use tenfour_types::{LeaseId, MetaGroupId};
 
 /// This gateway's view of the backup lease.
 #[derive(Default)]
@@ -126,16 +127,8 @@ async fn check_and_renew_lease(
 }
 
 async fn find_backup_lease(gateway: &Gateway) -> Result<Option<LeaseId>, MetadataError> {
-    match gateway
-        .metadata()
-        .cluster_query(ClusterQuery::Status)
-        .await?
-    {
-        ClusterResponse::Status(status) => Ok(status.backup_lease()),
-        _ => Err(MetadataError::Rejected(
-            "unexpected response type from the metadata service".to_owned(),
-        )),
-    }
+    let status = gateway.metadata().cluster_query(queries::Status).await?;
+    Ok(status.backup_lease())
 }
 
 /// Lets the group garbage collect data that was replaced before the log index `log_index`.
@@ -155,11 +148,7 @@ async fn release_data_replaced_before(
         lease: lease_id,
         watermark,
     };
-    let envelope = Envelope {
-        id: command_ticket.id(),
-        config_version: ConfigVersion(u64::MAX),
-        command,
-    };
+    let envelope = Envelope::internal(command_ticket.id(), command);
     let reply = gateway.metadata().commit(group_id, envelope).await;
     command_ticket.mark_decided();
     reply?

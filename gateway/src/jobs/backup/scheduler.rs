@@ -16,9 +16,9 @@ use crate::gateway::Gateway;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tenfour_metadata_client::api::{BackupCatalog, BackupSeries};
+use tenfour_metadata_client::jobs::{BackgroundTask, JobKind};
 use tenfour_ops::now_ms;
 use tenfour_types::Scaled;
-use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
 /// Number of polls per backup interval.
@@ -41,15 +41,6 @@ const EXPECTED_BACKUP_RATE_MIN: u64 = 20 << 20;
 /// If automatic backups are disabled, how long the backup hold lasts after a manual backup.
 const MANUAL_BACKUP_HOLD_DURATION: Duration = Duration::from_secs(3600);
 
-/// Takes periodic backups until dropped.
-pub struct BackupScheduler(JoinHandle<()>);
-
-impl Drop for BackupScheduler {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
-
 impl Gateway {
     /// Starts a task that takes a metadata backup about every `backup_interval`. If the interval is
     /// zero, the task takes no backups, and only manages the backup hold for manual ones.
@@ -60,10 +51,10 @@ impl Gateway {
         &self,
         backup_interval: Duration,
         retention: Duration,
-    ) -> BackupScheduler {
+    ) -> BackgroundTask {
         let are_automatic_backups_enabled = !backup_interval.is_zero();
-        let scheduler = SchedulerTask {
-            gateway: self.clone(),
+        let new_scheduler = move |gateway| SchedulerTask {
+            gateway,
             are_automatic_backups_enabled,
             retention,
             observed_backups: ObservedBackups::new(
@@ -80,7 +71,7 @@ impl Gateway {
             full_backup: FullBackupTask::default(),
             unusable_base_number: None,
         };
-        BackupScheduler(tokio::spawn(scheduler.run()))
+        self.spawn_job(JobKind::Backup, move |gateway| new_scheduler(gateway).run())
     }
 }
 

@@ -10,7 +10,7 @@ use super::backup_log_indexes;
 use crate::gateway::Gateway;
 use std::time::Duration;
 use tenfour_metadata_client::api::backup::{BackupInfo, BackupSeries, FullBackup};
-use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse};
+use tenfour_metadata_client::api::queries;
 use tenfour_metadata_client::{GroupLogIndexes, MetadataError};
 use tenfour_placement::NodeState;
 use tenfour_types::DiskId;
@@ -60,20 +60,15 @@ impl SeriesStatus {
                 retention,
             });
         }
-        match gateway
+        let backup_series = gateway
             .metadata()
-            .cluster_query(ClusterQuery::BackupSeries)
-            .await?
-        {
-            ClusterResponse::BackupSeries(backup_series) => Ok(Self {
-                backup_series,
-                supports_increments: true,
-                retention,
-            }),
-            _ => Err(MetadataError::Rejected(
-                "unexpected response type from the metadata service".to_owned(),
-            )),
-        }
+            .cluster_query(queries::BackupSeries)
+            .await?;
+        Ok(Self {
+            backup_series,
+            supports_increments: true,
+            retention,
+        })
     }
 
     /// Returns the base for the next increment, if any: the newest backup, with the Raft log index
@@ -149,18 +144,10 @@ impl SeriesStatus {
 /// Returns the disks that are permanently out of service, including those removed from the cluster
 /// map. The backup shards on those disks are lost.
 pub(super) async fn load_lost_disks(gateway: &Gateway) -> Result<Vec<DiskId>, MetadataError> {
-    let ClusterResponse::RemovedIds {
-        disks: mut lost_disks,
-        ..
-    } = gateway
+    let (_, mut lost_disks) = gateway
         .metadata()
-        .cluster_query(ClusterQuery::RemovedIds)
-        .await?
-    else {
-        return Err(MetadataError::Rejected(
-            "unexpected response type from the metadata service".to_owned(),
-        ));
-    };
+        .cluster_query(queries::RemovedIds)
+        .await?;
     let map = gateway.metadata().map();
     let is_out_of_service = |disk_id: &DiskId| {
         let node = map.node_of(*disk_id).and_then(|node| map.nodes.get(&node));

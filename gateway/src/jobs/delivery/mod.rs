@@ -23,17 +23,17 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tenfour_metadata_client::api::index::{Event, EventBacklog, EventPage};
-use tenfour_metadata_client::api::{
-    ClusterQuery, ClusterResponse, Envelope, IndexCommand, IndexQuery, IndexResponse,
-};
+use tenfour_metadata_client::api::queries;
+use tenfour_metadata_client::api::{Envelope, IndexCommand};
+use tenfour_metadata_client::jobs::{BackgroundTask, JobKind};
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_ops::counters::GatewayCounters;
 use tenfour_ops::notification::{
     DOCUMENT_NAME, NotificationRule, NotificationRules, parse_event_target_arn,
 };
 use tenfour_outbound::events::{EventTargets, SendError};
-use tenfour_types::{CommandId, ConfigVersion, LeaseId, MetaGroupId, Scaled as _};
-use tokio::task::{JoinHandle, JoinSet};
+use tenfour_types::{CommandId, LeaseId, MetaGroupId, Scaled as _};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -46,33 +46,22 @@ const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(60);
 const CONFIG_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the list of live gateways is cached.
 const LIVE_GATEWAYS_TTL: Duration = Duration::from_secs(10);
-/// A gateway that has sent no heartbeat for this long is considered dead.
-const LIVENESS_TIMEOUT: Duration = Duration::from_secs(45);
 /// Maximum number of events in a page. A backlog is read and delivered one page at a time.
 const EVENTS_PER_PAGE: u32 = 500;
 /// Number of lanes per backlog. A lane sends its share of a page's events one at a time, and all
 /// lanes run concurrently. Events for the same key use the same lane, which keeps them in order.
 const LANE_COUNT: usize = 16;
 
-/// Handle to the background delivery task, which stops when this is dropped.
-pub struct EventDeliveryHandle(JoinHandle<()>);
-
-impl Drop for EventDeliveryHandle {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
-
 impl Gateway {
     /// Starts delivering events, in cooperation with the cluster's other gateways.
-    pub fn start_event_delivery(&self) -> EventDeliveryHandle {
-        let task = DeliveryTask {
-            gateway: self.clone(),
+    pub fn start_event_delivery(&self) -> BackgroundTask {
+        let new_task = |gateway| DeliveryTask {
+            gateway,
             backlogs: HashMap::new(),
             page_deliveries: JoinSet::new(),
             live_gateways: (None, Vec::new()),
         };
-        EventDeliveryHandle(tokio::spawn(task.run()))
+        self.spawn_job(JobKind::Events, move |gateway| new_task(gateway).run())
     }
 }
 
@@ -120,7 +109,11 @@ impl DeliveryTask {
                 tokio::select! {
                     Some(join_result) = self.page_deliveries.join_next() => {
                         // After a full page, poll again immediately.
-                        if self.record_outcome(join_result.ok()) { break }
+                        match join_result {
+                            Ok((backlog_id, outcome)) => if self.record_outcome(&backlog_id, outcome) { break },
+                            Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+                            Err(_) => return,
+                        }
                     }
                     () = sleep(CONFIG_POLL_INTERVAL.scaled().min(next_poll_at - Instant::now())) => {
                         if self.may_have_events() && next_poll_at - Instant::now() > POLL_INTERVAL.scaled() { break }
@@ -138,15 +131,9 @@ impl DeliveryTask {
     }
 
     /// Records the result of a page. Returns whether the next page can be delivered immediately.
-    fn record_outcome(&mut self, task_result: Option<(BacklogId, PageOutcome)>) -> bool {
-        let Some((backlog_id, outcome)) = task_result else {
-            // A page delivery task panicked. The join error does not say which backlog it was
-            // delivering, so reset the state of all backlogs.
-            self.backlogs.clear();
-            return false;
-        };
+    fn record_outcome(&mut self, backlog_id: &BacklogId, outcome: PageOutcome) -> bool {
         let has_more = outcome.is_page_full && !outcome.has_failed;
-        if let Some(state) = self.backlogs.get_mut(&backlog_id) {
+        if let Some(state) = self.backlogs.get_mut(backlog_id) {
             state.record_attempt(outcome.delivered_below, outcome.has_failed, Instant::now());
             (state.delivered_out_of_order, state.rejected_events) =
                 (outcome.delivered_out_of_order, outcome.rejected_events);
@@ -198,26 +185,7 @@ impl DeliveryTask {
         {
             return Ok(());
         }
-        if let ClusterResponse::Status(status) = self
-            .gateway
-            .metadata()
-            .cluster_query(ClusterQuery::Status)
-            .await?
-        {
-            let is_alive = |lease: &LeaseId| {
-                let heartbeat_age_ms = status.holder_silence_ms.get(lease).copied();
-                heartbeat_age_ms.is_none_or(|heartbeat_age_ms| {
-                    Duration::from_millis(heartbeat_age_ms) < LIVENESS_TIMEOUT.scaled()
-                })
-            };
-            let live_gateway_leases = status
-                .gateway_leases()
-                .filter(|(_, name)| !name.ends_with(super::COMMAND_GATEWAY_SUFFIX))
-                .map(|(lease, _)| lease)
-                .filter(is_alive)
-                .collect();
-            self.live_gateways = (Some(now), live_gateway_leases);
-        }
+        self.live_gateways = (Some(now), self.gateway.live_gateway_leases().await?);
         Ok(())
     }
 
@@ -312,17 +280,11 @@ async fn read_event_page(
     event_target: &str,
     limit: u32,
 ) -> Result<EventPage, MetadataError> {
-    let query = IndexQuery::Events {
+    let query = queries::Events {
         notification_target: event_target.to_owned(),
         limit,
     };
-    match metadata.query(group_id, query).await?.response {
-        IndexResponse::Events(page) => Ok(page),
-        _ => Err(MetadataError::Rejected(
-            "the metadata service returned an unexpected response type for an event query"
-                .to_owned(),
-        )),
-    }
+    Ok(metadata.query(group_id, query).await?.response)
 }
 
 /// Delivers or discards one page of a backlog.
@@ -516,11 +478,7 @@ impl PageWorker<'_> {
             lease: LeaseId(0),
             sequence: 0,
         };
-        let envelope = Envelope {
-            id: command_id,
-            config_version: ConfigVersion(u64::MAX),
-            command,
-        };
+        let envelope = Envelope::internal(command_id, command);
         let result = self
             .gateway
             .metadata()

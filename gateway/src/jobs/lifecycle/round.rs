@@ -5,19 +5,20 @@
 
 use super::removal::{BucketWithRules, ExpiredItem};
 use super::{LifecycleScanner, ScanError};
-use crate::jobs::assignment::unexpected_response_error;
 use futures::{StreamExt as _, TryStreamExt as _};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tenfour_metadata_client::api::index::{
     LifecycleScanProgress, ListVersionsRequest, VersionListEntry, VersionPage,
 };
-use tenfour_metadata_client::api::{Envelope, IndexCommand, IndexQuery, IndexResponse, UploadView};
+use tenfour_metadata_client::api::queries;
+use tenfour_metadata_client::api::queries::IndexRead;
+use tenfour_metadata_client::api::{Envelope, IndexCommand, UploadView};
+use tenfour_metadata_client::jobs::JobKind;
 use tenfour_ops::lifecycle::{ExpiryScan, Rule};
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{
-    BucketId, CommandId, ConfigVersion, LeaseId, MetaGroupId, ObjectKey, Scaled, UploadId,
-    VersionRef,
+    BucketId, CommandId, LeaseId, MetaGroupId, ObjectKey, Scaled, UploadId, VersionRef,
 };
 use tokio::time::{Instant, sleep};
 
@@ -136,12 +137,9 @@ impl<'a> DailyScan<'a> {
                 limit: LIST_KEYS_MAX as u32,
                 with_tags: true,
             };
-            let (response, query_time) = self
-                .query_with_latency(IndexQuery::Versions(request))
-                .await?;
-            let IndexResponse::Versions(VersionPage { entries, has_more }) = response else {
-                return Err(unexpected_response_error().into());
-            };
+            let (response, query_time) =
+                self.query_with_latency(queries::Versions(request)).await?;
+            let VersionPage { entries, has_more } = response;
             let entries = entries.into_iter().filter_map(|entry| match entry {
                 VersionListEntry::Version(entry) => Some(entry),
                 VersionListEntry::CommonPrefix(_) => None,
@@ -195,16 +193,14 @@ impl<'a> DailyScan<'a> {
             let bucket = bucket_with_rules.bucket.id;
             let prefix = prefix.to_owned();
             let (response, query_time) = self
-                .query_with_latency(IndexQuery::Uploads {
+                .query_with_latency(queries::Uploads {
                     bucket,
                     prefix,
                     after: list_marker,
                     limit,
                 })
                 .await?;
-            let IndexResponse::Uploads(uploads) = response else {
-                return Err(unexpected_response_error().into());
-            };
+            let uploads = response;
             let is_page_full = uploads.len() == LIST_KEYS_MAX;
             list_marker = uploads
                 .last()
@@ -235,10 +231,10 @@ impl<'a> DailyScan<'a> {
     }
 
     /// Runs a query, and returns the response with its latency.
-    async fn query_with_latency(
+    async fn query_with_latency<Q: IndexRead>(
         &self,
-        query: IndexQuery,
-    ) -> Result<(IndexResponse, Duration), ScanError> {
+        query: Q,
+    ) -> Result<(Q::Response, Duration), ScanError> {
         let started_at = Instant::now();
         let response = self
             .scanner
@@ -258,6 +254,8 @@ impl<'a> DailyScan<'a> {
         row_count: u64,
         query_time: Duration,
     ) -> Result<(), ScanError> {
+        let job = self.scanner.gateway.metadata().job(JobKind::Lifecycle);
+        job.throttle(row_count as usize).await;
         let started_at = Instant::now();
         let scanner = self.scanner;
         let now_ms = self.cluster_now_ms;
@@ -318,11 +316,7 @@ impl<'a> DailyScan<'a> {
             sequence: 0,
         };
         let command = IndexCommand::RecordLifecycleProgress(self.progress.clone());
-        let envelope = Envelope {
-            id: command_id,
-            config_version: ConfigVersion(u64::MAX),
-            command,
-        };
+        let envelope = Envelope::internal(command_id, command);
         let reply = self
             .scanner
             .gateway

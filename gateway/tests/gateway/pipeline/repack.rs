@@ -294,3 +294,43 @@ async fn unreadable_object_does_not_block_repacking() {
         assert!(read_data == *image, "{key}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn medium_objects_share_stripes_when_they_arrive_together_or_are_repacked() {
+    let cluster = Cluster::start(14, 1).await;
+    let gateway = cluster.start_gateway_without_hedging().await;
+    let create_objects = |prefix: &str, count| -> Vec<_> {
+        (0..count)
+            .map(|number| {
+                (
+                    format!("{prefix}-{number}"),
+                    pseudo_random_bytes(number, 323_000),
+                )
+            })
+            .collect()
+    };
+    let lone_objects = create_objects("lone", 30);
+    for (key, data) in &lone_objects {
+        put(&gateway, key, data.clone()).await.unwrap();
+    }
+    assert_eq!(
+        read_and_count_fetched_shards(&gateway, &lone_objects).await,
+        300
+    );
+    assert!(repack_all_groups(&gateway).await >= 10);
+
+    let objects = create_objects("together", 64);
+    let results = join_all(
+        objects
+            .iter()
+            .map(|(key, data)| put(&gateway, key, data.clone())),
+    )
+    .await;
+    for (result, (_, data)) in results.into_iter().zip(&objects) {
+        let mut md5 = tenfour_erasure::Md5::new();
+        md5.update(data);
+        assert_eq!(result.unwrap().summary.etag.md5, md5.finish());
+    }
+    let fetched_count = read_and_count_fetched_shards(&gateway, &objects).await;
+    assert!(fetched_count < 64 * 6, "{fetched_count}");
+}

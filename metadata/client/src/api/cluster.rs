@@ -43,6 +43,7 @@ use crate::api::backup::{
 };
 use crate::api::delta::Delta;
 use crate::api::index::{QuotaShare, SlotMove};
+use crate::api::jobs::{JobChange, JobReports, JobSettings, JobsStatus};
 use crate::api::level::LevelStatus;
 use crate::api::links::{LinkReport, LinkStatus, Reporter};
 use serde::{Deserialize, Serialize};
@@ -83,10 +84,15 @@ pub enum ClusterCommand {
         disks: Vec<(DiskId, u32)>,
     },
     /// Sets a node's state, usually as decided by the failure detector.
-    SetNodeState { node: NodeId, state: NodeState },
+    SetNodeState {
+        node: NodeId,
+        state: NodeState,
+    },
     /// Takes a disk out of service, after a failed flush or the loss of its directory. Only
     /// `ReturnDisks` undoes this.
-    PoisonDisk { disk: DiskId },
+    PoisonDisk {
+        disk: DiskId,
+    },
     /// Creates the placement groups and assigns their slots to the registered disks. Rejected if
     /// placement groups already exist.
     BuildPlacementGroups {
@@ -104,7 +110,9 @@ pub enum ClusterCommand {
     ///
     /// The reply is [`ClusterSuccess::Closing`], which carries the number of this deletion attempt.
     /// If a deletion is already in progress, the reply carries the number of that attempt.
-    CloseBucket { bucket: BucketId },
+    CloseBucket {
+        bucket: BucketId,
+    },
     /// Finishes a bucket deletion. The bucket is removed if every metadata group found it empty.
     /// Otherwise it is reopened.
     FinishCloseBucket {
@@ -117,9 +125,13 @@ pub enum ClusterCommand {
     },
     /// Creates or updates the user with this access key. A new access key has at most
     /// `ACCESS_KEY_BYTES_MAX` bytes.
-    PutUser { user: User },
+    PutUser {
+        user: User,
+    },
     /// Removes a user. The user's buckets are kept, and can be reassigned to another owner.
-    RemoveUser { access_key: String },
+    RemoveUser {
+        access_key: String,
+    },
     /// Grants a lease to a gateway. A lease prevents the deletion of stripes that its holder is
     /// reading, or has written but not yet committed.
     ///
@@ -132,7 +144,9 @@ pub enum ClusterCommand {
     },
     /// Ends the lease of a gateway that has stopped or disappeared. Once a metadata group has
     /// committed the resulting fence, it rejects commits under that lease.
-    EndLease { lease: LeaseId },
+    EndLease {
+        lease: LeaseId,
+    },
     /// Records that a metadata group has committed all fences up to `number`. Sent internally by
     /// the leader of group 0, which delivers the fences.
     FenceDone {
@@ -175,7 +189,9 @@ pub enum ClusterCommand {
     /// Raises the cluster feature level, which enables that level's messages and formats. A level
     /// below the current one is ignored. This is the only command allowed before `Bootstrap`. It is
     /// allowed so that a new cluster can start at the intended level.
-    RaiseLevel { level: Level },
+    RaiseLevel {
+        level: Level,
+    },
     /// Allocates a number for a metadata backup. The reply is [`ClusterSuccess::BackupNumber`].
     StartBackup {
         /// The value of [`BackupCatalog::last_started_number`] that the caller last read. The
@@ -184,7 +200,9 @@ pub enum ClusterCommand {
         last_known_number: u64,
     },
     /// Records that a backup is completely stored.
-    FinishBackup { backup: BackupInfo },
+    FinishBackup {
+        backup: BackupInfo,
+    },
     /// Requests that every node verify all its shards now. The reply is
     /// [`ClusterSuccess::ScrubRequestNumber`].
     Scrub,
@@ -192,16 +210,25 @@ pub enum ClusterCommand {
     /// after the placement groups were created. For a draining node, this cancels the drain.
     ///
     /// All the nodes are admitted in one map epoch, so that slots move only once.
-    AdmitNodes { nodes: Vec<NodeId> },
+    AdmitNodes {
+        nodes: Vec<NodeId>,
+    },
     /// Starts moving all placement group slots off a node. The node keeps serving its shards until
     /// they have moved.
-    DrainNode { node: NodeId },
+    DrainNode {
+        node: NodeId,
+    },
     /// Drains `old_node` by moving its placement group slots to `new_node`, which must not have
     /// been admitted yet.
-    ReplaceNode { old_node: NodeId, new_node: NodeId },
+    ReplaceNode {
+        old_node: NodeId,
+        new_node: NodeId,
+    },
     /// Removes a node from the map permanently. Rejected while any placement group slot is on the
     /// node or still moving off it.
-    RemoveNode { node: NodeId },
+    RemoveNode {
+        node: NodeId,
+    },
     /// Moves placement group slots to other disks. Rejected if the map has changed since `epoch`.
     /// Sent internally by the balancer.
     MoveSlots {
@@ -214,10 +241,14 @@ pub enum ClusterCommand {
     ///
     /// Rejected while any placement group slot is on the node or still moving off it. `AdmitNodes`
     /// undoes this command.
-    CloseNodeToWrites { node: NodeId },
+    CloseNodeToWrites {
+        node: NodeId,
+    },
     /// Limits the rate of rebalancing. Rebalancing means all moves of placement group slots that
     /// are not caused by data loss.
-    SetRebalanceRate { rate: RebalanceRate },
+    SetRebalanceRate {
+        rate: RebalanceRate,
+    },
     /// Like `CreateBucket`, with initial settings.
     CreateBucketWithSettings {
         name: BucketName,
@@ -238,7 +269,9 @@ pub enum ClusterCommand {
         now_ms: u64,
     },
     /// Changes IAM users, groups, roles and policies.
-    ChangeIdentities { change: IdentityChange },
+    ChangeIdentities {
+        change: IdentityChange,
+    },
     /// Divides a bucket's quota into shares, one for each metadata group. Rejected if the quota or
     /// its shares have changed since the caller read them. Before raising one group's share, the
     /// caller must ensure that the other groups' shares have been lowered by the same amount.
@@ -254,7 +287,9 @@ pub enum ClusterCommand {
     /// Starts splitting a metadata group (the parent). Each of its replicas first makes a local
     /// copy of the parent's state. `TransferKeysToChild` then moves half of the keys to a new group
     /// (the child). The reply is [`ClusterSuccess::ChildGroup`].
-    SplitGroup { group: MetaGroupId },
+    SplitGroup {
+        group: MetaGroupId,
+    },
     /// Reports whether a replica has an up-to-date copy of the group being split. Sent internally
     /// by that replica.
     ReportSplitCopy {
@@ -286,7 +321,9 @@ pub enum ClusterCommand {
     },
     /// Like `StartBackup`, but for a full backup. A full backup may take hours, and incremental
     /// backups can complete in the meantime.
-    StartFullBackup { last_known_number: u64 },
+    StartFullBackup {
+        last_known_number: u64,
+    },
     /// Used instead of `FinishBackup` from feature level 3 on. Unlike that command, it
     /// distinguishes full and incremental backups.
     FinishSeriesBackup(FinishedBackup),
@@ -311,13 +348,23 @@ pub enum ClusterCommand {
     CancelGroupMove,
     /// Enables or disables automatic moves of metadata groups to replicas that host fewer groups.
     /// After this command, group 0 tracks which replicas host which group.
-    SetAutoSpread { is_enabled: bool },
+    SetAutoSpread {
+        is_enabled: bool,
+    },
     /// Sets the number of node losses that stripes must survive. Small clusters achieve this by
     /// using stripes with fewer data shards.
-    SetToleratedNodeLosses { node_losses: u8 },
+    SetToleratedNodeLosses {
+        node_losses: u8,
+    },
     /// Returns poisoned disks of a node to service, with the shards that they still hold. The caller
     /// must ensure that the node has opened them again.
-    ReturnDisks { node: NodeId, disks: Vec<DiskId> },
+    ReturnDisks {
+        node: NodeId,
+        disks: Vec<DiskId>,
+    },
+    ChangeJobs {
+        change: JobChange,
+    },
 }
 
 /// The reply to a [`ClusterCommand`].
@@ -486,6 +533,11 @@ pub enum ClusterQuery {
         reporter: Reporter,
         report: LinkReport,
     },
+    /// Reports on a process's background jobs, and reads their settings.
+    ReportJobs {
+        reporter: Reporter,
+        reports: JobReports,
+    },
 }
 
 /// The response to a [`ClusterQuery`].
@@ -540,6 +592,7 @@ pub enum ClusterResponse {
         /// least three nodes agrees on the time.
         clock_offset_ms: Option<i64>,
     },
+    JobSettings(JobSettings),
 }
 
 /// The operator's limits on placement group slot moves that are not caused by data loss.
@@ -600,6 +653,8 @@ pub struct ClusterStatus {
     pub handles: BTreeMap<String, HandleUsage>,
     /// Empty below feature level 5.
     pub links: LinkStatus,
+    /// Empty below feature level 5.
+    pub jobs: JobsStatus,
 }
 
 impl ClusterStatus {

@@ -47,7 +47,7 @@ pub use versions::{
 use serde::{Deserialize, Serialize};
 use tenfour_types::{
     Attributes, BucketId, Checksum, ChecksumKind, CommandId, ConfigVersion, DiskId, ETag,
-    Encryption, Epoch, Extent, Headers, LeaseId, Manifest, MetaGroupId, ObjectKey,
+    Encryption, Epoch, Extent, Headers, LeaseId, Manifest, MetaGroupId, ObjectKey, PartRef,
     PlacementGroupId, ShardIndex, StripeId, StripeRow, UploadId, VersionId, VersionRef,
 };
 
@@ -337,6 +337,18 @@ pub enum IndexCommand {
         version: Option<VersionRef>,
         change: AttributeChange,
         notification: Option<EventNotification>,
+    },
+    /// Like `Encrypt`, for a multipart object whose stripe rows do not fit into one command. The
+    /// ciphertext has been stored as the parts of `upload`, which this command consumes.
+    EncryptFromUpload {
+        bucket: BucketId,
+        key: ObjectKey,
+        version: VersionRef,
+        /// Has neither extents nor stripes.
+        copy: EncryptedCopy,
+        upload: UploadId,
+        /// The upload's parts. The command is rejected if one of them has been replaced.
+        parts: Vec<PartRef>,
     },
 }
 

@@ -11,10 +11,12 @@ mod compat;
 mod delta;
 pub mod handles;
 pub mod index;
+pub mod jobs;
 pub mod level;
 pub mod links;
 mod memo;
 mod progress;
+pub mod queries;
 
 pub use backup::{BackupCatalog, BackupInfo, BackupSeries};
 pub use cluster::{
@@ -32,7 +34,7 @@ pub use level::LevelStatus;
 pub use memo::Memo;
 
 use serde::{Deserialize, Serialize};
-use tenfour_types::{CommandId, ConfigVersion};
+use tenfour_types::{CommandId, ConfigVersion, LeaseId};
 
 /// A command for one of groups 1..n. It carries an id, so that it is applied only once, however
 /// often it is sent.
@@ -46,6 +48,26 @@ pub struct Envelope<C> {
     /// [`IndexRejection::StaleConfig`]. The sender then authorizes the request again.
     pub config_version: ConfigVersion,
     pub command: C,
+}
+
+impl<C> Envelope<C> {
+    /// Wraps a command that no user's permission depends on, so that it is never rejected as stale.
+    pub fn internal(id: CommandId, command: C) -> Self {
+        Self {
+            id,
+            config_version: ConfigVersion(u64::MAX),
+            command,
+        }
+    }
+
+    /// Like [`Self::internal`], for an idempotent command. Its reply is not stored.
+    pub fn without_lease(command: C) -> Self {
+        let id = CommandId {
+            lease: LeaseId(0),
+            sequence: 0,
+        };
+        Self::internal(id, command)
+    }
 }
 
 /// The wire and log format of a command for group 0.

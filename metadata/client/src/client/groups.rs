@@ -19,6 +19,7 @@
 
 use crate::api::index::replication::QueueChange;
 use crate::api::index::{ListVersionsRequest, StripeState, VersionedIndexResponse};
+use crate::api::queries::IndexRead;
 use crate::api::{
     Config, Envelope, IndexCommand, IndexQuery, IndexRejection, IndexReply, IndexResponse,
 };
@@ -87,6 +88,7 @@ fn command_key(command: &IndexCommand) -> Option<(BucketId, &ObjectKey)> {
             change: QueueChange::Task { key, .. },
         }
         | IndexCommand::Encrypt { bucket, key, .. }
+        | IndexCommand::EncryptFromUpload { bucket, key, .. }
         | IndexCommand::Restripe { bucket, key, .. }
         | IndexCommand::InsertCopiedVersion { bucket, key, .. }
         | IndexCommand::AddImportTombstone { bucket, key, .. }
@@ -209,14 +211,13 @@ impl Metadata {
 
     /// Runs a linearizable query on one of groups 1..n. A query about a key goes to the group that
     /// currently owns the key, even if that is not `group`.
-    pub async fn query(
+    pub async fn query<Q: IndexRead>(
         &self,
         group: MetaGroupId,
-        query: IndexQuery,
-    ) -> Result<VersionedIndexResponse, MetadataError> {
-        self.query_returning_group(group, query)
-            .await
-            .map(|(_, response)| response)
+        query: Q,
+    ) -> Result<VersionedIndexResponse<Q::Response>, MetadataError> {
+        let (_, response) = self.query_returning_group(group, query.into()).await?;
+        extract_response::<Q>(response)
     }
 
     /// Like `query`, but also returns the group that responded.
@@ -281,18 +282,21 @@ impl Metadata {
 
     /// Sends a query to each of groups 1..n. All responses reflect the same assignment of keys to
     /// groups.
-    pub async fn query_all_groups(
+    pub async fn query_all_groups<Q: IndexRead + Clone>(
         &self,
-        query: &IndexQuery,
-    ) -> Result<Vec<(MetaGroupId, VersionedIndexResponse)>, MetadataError> {
+        query: &Q,
+    ) -> Result<Vec<(MetaGroupId, VersionedIndexResponse<Q::Response>)>, MetadataError> {
         let deadline = Instant::now() + self.inner.router.timeout();
         loop {
             let groups = self.index_groups();
             let queries = groups
                 .iter()
-                .map(|group| self.query_returning_group(*group, query.clone()));
+                .map(|group| self.query_returning_group(*group, query.clone().into()));
             match try_join_all(queries).await {
-                Ok(responses) if self.index_groups() == groups => return Ok(responses),
+                Ok(responses) if self.index_groups() == groups => {
+                    let extract = |(group, response)| Ok((group, extract_response::<Q>(response)?));
+                    return responses.into_iter().map(extract).collect();
+                }
                 Ok(_) | Err(MetadataError::GroupSplit) if Instant::now() < deadline => {}
                 Ok(_) => return Err(MetadataError::GroupSplit),
                 Err(error) => return Err(error),
@@ -344,6 +348,17 @@ impl Metadata {
             ..first_response
         })
     }
+}
+
+fn extract_response<Q: IndexRead>(
+    versioned: VersionedIndexResponse,
+) -> Result<VersionedIndexResponse<Q::Response>, MetadataError> {
+    Ok(VersionedIndexResponse {
+        response: Q::extract(versioned.response).ok_or_else(invalid_response_error)?,
+        config_version: versioned.config_version,
+        applied_index: versioned.applied_index,
+        grouping_version: versioned.grouping_version,
+    })
 }
 
 /// Merges the states that two groups report for one stripe. Each of the two is either the stripe's

@@ -34,7 +34,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use tenfour_types::Scaled;
-use tenfour_types::{BucketId, CommandId, ConfigVersion, LeaseId, MetaGroupId, StripeId};
+use tenfour_types::{BucketId, CommandId, LeaseId, MetaGroupId, StripeId};
 use tickets::StripeTicketState;
 
 const PUBLISH_INTERVAL: Duration = Duration::from_secs(1);
@@ -481,17 +481,16 @@ impl LeaseInner {
         watermark: Watermark,
     ) -> Result<Duration, MetadataError> {
         let command_number = self.state.lock().command_numbers.allocate();
-        let envelope = Envelope {
-            id: CommandId {
+        let envelope = Envelope::internal(
+            CommandId {
                 lease: self.id,
                 sequence: command_number,
             },
-            config_version: ConfigVersion(u64::MAX),
-            command: IndexCommand::AdvanceWatermark {
+            IndexCommand::AdvanceWatermark {
                 lease: self.id,
                 watermark,
             },
-        };
+        );
         let started_at = Instant::now();
         let result = self.metadata.commit(group, envelope).await;
         let elapsed = started_at.elapsed();

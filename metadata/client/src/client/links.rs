@@ -1,8 +1,8 @@
 //! Reports a process's broken links to the metadata service.
 
-use super::{Metadata, MetadataError, invalid_response_error};
+use super::{Metadata, MetadataError};
 use crate::api::links::{LinkReport, Reporter};
-use crate::api::{ClusterQuery, ClusterResponse};
+use crate::api::queries;
 use crate::net::Link;
 use std::collections::BTreeSet;
 
@@ -23,10 +23,7 @@ impl Metadata {
         reporter: Reporter,
         report: LinkReport,
     ) -> Result<Option<i64>, MetadataError> {
-        let query = ClusterQuery::ReportLinks { reporter, report };
-        match self.cluster_query(query).await? {
-            ClusterResponse::LinksReported { clock_offset_ms } => Ok(clock_offset_ms),
-            _ => Err(invalid_response_error()),
-        }
+        let query = queries::ReportLinks { reporter, report };
+        self.cluster_query(query).await
     }
 }

@@ -1,9 +1,10 @@
 //! Object listings. Object keys are hashed across several metadata Raft groups, so a listing
 //! fetches one page from each group and merges the pages in key order.
 
-use crate::api::index::{IndexResponse, ListVersionsRequest, VersionListEntry, VersionPage};
-use crate::api::{IndexQuery, ListEntry, ListPage, ListRequest};
-use crate::client::{Metadata, MetadataError, invalid_response_error};
+use crate::api::index::{ListVersionsRequest, VersionListEntry, VersionPage};
+use crate::api::queries::{self, IndexRead};
+use crate::api::{ListEntry, ListPage, ListRequest};
+use crate::client::{Metadata, MetadataError};
 use tenfour_types::ConfigVersion;
 
 impl Metadata {
@@ -16,12 +17,10 @@ impl Metadata {
         &self,
         request: ListRequest,
     ) -> Result<(ConfigVersion, ListPage), MetadataError> {
-        let extract_page = |response| match response {
-            IndexResponse::List(page) => Some((page.entries, page.has_more)),
-            _ => None,
-        };
         let (config_version, pages) = self
-            .query_page_from_each_group(&IndexQuery::List(request.clone()), extract_page)
+            .query_page_from_each_group(&queries::List(request.clone()), |page| {
+                (page.entries, page.has_more)
+            })
             .await?;
         let (entries, has_more) = merge_pages(pages, request.limit as usize);
         Ok((config_version, ListPage { entries, has_more }))
@@ -32,27 +31,25 @@ impl Metadata {
         &self,
         request: ListVersionsRequest,
     ) -> Result<(ConfigVersion, VersionPage), MetadataError> {
-        let extract_page = |response| match response {
-            IndexResponse::Versions(page) => Some((page.entries, page.has_more)),
-            _ => None,
-        };
         let (config_version, pages) = self
-            .query_page_from_each_group(&IndexQuery::Versions(request.clone()), extract_page)
+            .query_page_from_each_group(&queries::Versions(request.clone()), |page| {
+                (page.entries, page.has_more)
+            })
             .await?;
         let (entries, has_more) = merge_pages(pages, request.limit as usize);
         Ok((config_version, VersionPage { entries, has_more }))
     }
 
-    async fn query_page_from_each_group<P>(
+    async fn query_page_from_each_group<Q: IndexRead + Clone, P>(
         &self,
-        query: &IndexQuery,
-        extract_page: impl Fn(IndexResponse) -> Option<P>,
+        query: &Q,
+        extract_page: impl Fn(Q::Response) -> P,
     ) -> Result<(ConfigVersion, Vec<P>), MetadataError> {
         let mut config_version = ConfigVersion(0);
         let mut pages = Vec::new();
         for (_, response) in self.query_all_groups(query).await? {
             config_version = config_version.max(response.config_version);
-            pages.push(extract_page(response.response).ok_or_else(invalid_response_error)?);
+            pages.push(extract_page(response.response));
         }
         Ok((config_version, pages))
     }

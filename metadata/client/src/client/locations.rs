@@ -1,9 +1,10 @@
 //! Queries and changes which replicas host each metadata Raft group, for clusters in which not
 //! every replica hosts every group.
 
+use crate::api::ClusterCommand;
 use crate::api::cluster::GroupLocations;
-use crate::api::{ClusterCommand, ClusterQuery, ClusterResponse};
-use crate::client::{Metadata, MetadataError, invalid_response_error};
+use crate::api::queries;
+use crate::client::{Metadata, MetadataError};
 use crate::net::{ConfirmedMembers, FrameKind, MembersRequest};
 use std::time::{Duration, Instant};
 use tenfour_types::level::MOVABLE_METADATA_GROUPS_LEVEL;
@@ -21,10 +22,7 @@ impl Metadata {
         if self.refresh_level().await?.level < MOVABLE_METADATA_GROUPS_LEVEL {
             return Ok(None);
         }
-        match self.cluster_query(ClusterQuery::Locations).await? {
-            ClusterResponse::Locations(locations) => Ok(locations),
-            _ => Err(invalid_response_error()),
-        }
+        self.cluster_query(queries::Locations).await
     }
 
     /// Adds a replica as a Raft learner of group 0, which holds the cluster configuration. The

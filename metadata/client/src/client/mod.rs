@@ -36,10 +36,12 @@ pub use replicas::ReplicaSet;
 pub use status::{GroupStatus, MetadataStatus, ReplicaStatus};
 
 use crate::api::cluster::{BucketChange, Heartbeat, HeartbeatResponse};
+use crate::api::queries::ClusterRead;
 use crate::api::{
     AtLevel, ClusterCommand, ClusterEnvelope, ClusterQuery, ClusterRejection, ClusterReply,
     ClusterResponse, Config,
 };
+use crate::jobs::{Job, JobKind, JobRegistry};
 use crate::net::FrameKind;
 use arc_swap::ArcSwap;
 use futures::future::BoxFuture;
@@ -154,6 +156,7 @@ struct ClientInner {
     replica_set_sender: watch::Sender<ReplicaSet>,
     /// The cluster's cached feature level, which only increases.
     feature_level: AtomicU16,
+    jobs: Arc<JobRegistry>,
 }
 
 impl Metadata {
@@ -203,10 +206,20 @@ impl Metadata {
             config_load_lock: Mutex::default(),
             replica_set_sender: watch::Sender::default(),
             feature_level: AtomicU16::new(Level::FIRST.0),
+            jobs: Arc::default(),
         };
         Self {
             inner: Arc::new(inner),
         }
+    }
+
+    /// Returns this process's handle to a kind of background job.
+    pub fn job(&self, kind: JobKind) -> Job {
+        Job::new(Arc::clone(&self.inner.jobs), kind)
+    }
+
+    pub(crate) fn job_registry(&self) -> &JobRegistry {
+        &self.inner.jobs
     }
 
     /// Returns the cached cluster map.
@@ -304,13 +317,15 @@ impl Metadata {
     }
 
     /// Runs a linearizable query on group 0.
-    pub async fn cluster_query(
+    pub async fn cluster_query<Q: ClusterRead>(
         &self,
-        query: ClusterQuery,
-    ) -> Result<ClusterResponse, MetadataError> {
+        query: Q,
+    ) -> Result<Q::Response, MetadataError> {
+        let query = query.into();
         self.require_level(CLUSTER_QUERY_COUNTS.level_of(&query))
             .await?;
-        self.cluster_query_without_level_check(query).await
+        let response = self.cluster_query_without_level_check(query).await?;
+        Q::extract(response).ok_or_else(invalid_response_error)
     }
 
     async fn cluster_query_without_level_check(

@@ -4,8 +4,9 @@
 use crate::api::index::replication::{
     BACKLOGS_MAX, BucketBacklog, QueueChange, TaskPage, TaskState,
 };
-use crate::api::{Envelope, IndexCommand, IndexQuery, IndexReply, IndexResponse};
-use crate::client::{Metadata, MetadataError, invalid_response_error};
+use crate::api::queries;
+use crate::api::{Envelope, IndexCommand, IndexReply};
+use crate::client::{Metadata, MetadataError};
 use tenfour_types::{BucketId, CommandId, ConfigVersion, LeaseId, MetaGroupId};
 
 impl Metadata {
@@ -19,13 +20,11 @@ impl Metadata {
             let last_bucket_id = backlogs.last().map(|backlog| backlog.bucket);
             let response = self.query(
                 group,
-                IndexQuery::ReplicationBacklogs {
+                queries::ReplicationBacklogs {
                     after: last_bucket_id,
                 },
             );
-            let IndexResponse::ReplicationBacklogs(page) = response.await?.response else {
-                return Err(invalid_response_error());
-            };
+            let page = response.await?.response;
             let is_last_page = page.len() < BACKLOGS_MAX;
             backlogs.extend(page);
             if is_last_page {
@@ -43,16 +42,14 @@ impl Metadata {
         state: TaskState,
         cursor: Option<Vec<u8>>,
     ) -> Result<(TaskPage, ConfigVersion), MetadataError> {
-        let query = IndexQuery::ReplicationTasks {
+        let query = queries::ReplicationTasks {
             bucket,
             state,
             after: cursor,
         };
         let response = self.query(group, query).await?;
-        match response.response {
-            IndexResponse::ReplicationTasks(page) => Ok((page, response.config_version)),
-            _ => Err(invalid_response_error()),
-        }
+        let page = response.response;
+        Ok((page, response.config_version))
     }
 
     /// Changes a bucket's replication queue in `group`. `config_version` identifies the bucket

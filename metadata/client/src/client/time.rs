@@ -1,7 +1,8 @@
 //! Updates the cluster time on demand. The cluster time is a timestamp that is committed through
 //! Raft. Without on-demand updates, it lags real time by up to 30 s.
 
-use crate::api::{ClusterQuery, IndexQuery, IndexResponse};
+use crate::api::ClusterQuery;
+use crate::api::queries;
 use crate::client::Metadata;
 use std::time::Duration;
 use tenfour_types::level::CLUSTER_QUERY_COUNTS;
@@ -26,11 +27,11 @@ impl Metadata {
         let poll_until_reached = async {
             loop {
                 match self
-                    .query(group, IndexQuery::Time)
+                    .query(group, queries::Time)
                     .await
                     .map(|response| response.response)
                 {
-                    Ok(IndexResponse::Time(now_ms)) if now_ms >= time_ms => return true,
+                    Ok(now_ms) if now_ms >= time_ms => return true,
                     Ok(_) if self.request_time_update().await => sleep(POLL_INTERVAL).await,
                     _ => return false,
                 }

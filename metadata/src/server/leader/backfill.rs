@@ -13,8 +13,8 @@ use bytes::Bytes;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::api::{Envelope, IndexCommand};
+use tenfour_types::Scaled;
 use tenfour_types::level::INDEX_COMMAND_COUNTS;
-use tenfour_types::{CommandId, ConfigVersion, LeaseId, Scaled};
 use tokio::task::JoinSet;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -100,14 +100,7 @@ impl BackfillKind {
     }
 
     async fn commit_batch(self, group: &RaftGroup) -> bool {
-        let envelope = Envelope {
-            id: CommandId {
-                lease: LeaseId(0),
-                sequence: 0,
-            },
-            config_version: ConfigVersion(u64::MAX),
-            command: (self.make_command)(ROWS_PER_BATCH),
-        };
+        let envelope = Envelope::without_lease((self.make_command)(ROWS_PER_BATCH));
         let Ok(envelope_bytes) = postcard::to_stdvec(&envelope) else {
             return false;
         };

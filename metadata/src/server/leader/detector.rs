@@ -89,7 +89,10 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
                 leadership_started_at,
                 now: Instant::now(),
             };
-            let timeouts = core.heartbeat_timeouts;
+            let mut timeouts = core.heartbeat_timeouts;
+            if crate::server::cluster::maintenance_seconds_left(&view.job_settings) > 0 {
+                timeouts.out_timeout = None;
+            }
             let mut link_monitor = core.cluster_state.link_monitor.lock();
             link_monitor.update(
                 &node_heartbeats,

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tenfour_metadata_client::api::{ClusterCommand, ClusterEnvelope, Envelope, IndexCommand};
 use tenfour_metadata_client::client::{Metadata, MetadataClientOptions};
-use tenfour_types::{CommandId, ConfigVersion, LeaseId, MetaGroupId};
+use tenfour_types::{CommandId, LeaseId, MetaGroupId};
 use tokio::task::JoinSet;
 
 /// Maximum wait before checking for fences again, after a failure or while idle.
@@ -82,17 +82,16 @@ async fn commit_pending_fences(
     };
     let mut last_committed_fence_number = None;
     for (fence_number, fence) in fences {
-        let envelope = Envelope {
-            id: CommandId {
+        let envelope = Envelope::internal(
+            CommandId {
                 lease: LeaseId(0),
                 sequence: fence_number,
             },
-            config_version: ConfigVersion(u64::MAX),
-            command: IndexCommand::Fence {
+            IndexCommand::Fence {
                 fence_number,
                 fence,
             },
-        };
+        );
         match metadata.commit(group, envelope).await {
             Ok(Ok(_)) => last_committed_fence_number = Some(fence_number),
             Ok(Err(rejection)) => {

@@ -27,7 +27,7 @@ use tenfour_metadata_client::api::cluster::{METADATA_GROUPS_MAX, Split, SplitPha
 use tenfour_metadata_client::api::{ClusterCommand, Envelope, IndexCommand};
 use tenfour_metadata_client::client::{Metadata, MetadataClientOptions};
 use tenfour_types::level::CLUSTER_COMMAND_COUNTS;
-use tenfour_types::{CommandId, ConfigVersion, LeaseId, MetaGroupId, Scaled};
+use tenfour_types::{CommandId, LeaseId, MetaGroupId, Scaled};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Timeout for a group 0 command, after which it is retried.
@@ -246,11 +246,7 @@ async fn commit_row_batches(
         lease: LeaseId(0),
         sequence: 0,
     };
-    let encode_result = postcard::to_stdvec(&Envelope {
-        id,
-        config_version: ConfigVersion(u64::MAX),
-        command,
-    });
+    let encode_result = postcard::to_stdvec(&Envelope::internal(id, command));
     let (Some(group), Ok(encoded_command)) = (core.hosted_group(group_id.0), encode_result) else {
         return false;
     };

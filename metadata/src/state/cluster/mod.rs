@@ -15,6 +15,7 @@ mod entries;
 mod fences;
 mod growth;
 mod identities;
+mod jobs;
 mod locations;
 mod map;
 mod moving;
@@ -35,6 +36,7 @@ pub use config::{
 };
 pub use fences::{pending_fences, resume_fence_forwarding};
 pub use growth::{load_rebalance_rate, removed_ids, was_any_id_removed};
+pub use jobs::load_job_settings;
 pub use locations::load_locations;
 pub use restored::prepare_restored_state;
 pub use splitting::load_split_status;
@@ -318,6 +320,7 @@ impl<'a> ClusterTxn<'a> {
             ClusterCommand::RemoveNode { node } => growth::remove(self, *node),
             ClusterCommand::MoveSlots { epoch, moves } => growth::move_slots(self, *epoch, moves),
             ClusterCommand::CloseNodeToWrites { node } => growth::prepare_node_removal(self, *node),
+            ClusterCommand::ChangeJobs { change } => jobs::change(self, change),
             ClusterCommand::SetRebalanceRate { rate } => growth::set_rebalance_rate(self, rate),
             ClusterCommand::SplitGroup { group } => splitting::start(self, *group),
             ClusterCommand::ReportSplitCopy {

@@ -10,7 +10,7 @@
 
 use super::query::load_part_row;
 use super::versions::{self, FoundVersion};
-use super::{ObjectGroupTxn, check_bucket_and_key, malformed, reject, stripes};
+use super::{ObjectGroupTxn, check_bucket_and_key, malformed, multipart, reject, stripes};
 use crate::state::keys;
 use crate::state::rows::{self, LeaseRow};
 use crate::table::{Space, TableError};
@@ -26,6 +26,7 @@ pub(super) fn switch_to_encrypted_copy(
     bucket_and_key: (BucketId, &ObjectKey),
     version_ref: VersionRef,
     encrypted_copy: &EncryptedCopy,
+    staged_parts: Option<(UploadId, &[PartRef])>,
 ) -> Result<IndexReply, TableError> {
     reject!(check_bucket_and_key(txn, bucket_and_key)?);
     let is_plaintext_source = |FoundVersion { row, .. }: &FoundVersion| {
@@ -43,14 +44,44 @@ pub(super) fn switch_to_encrypted_copy(
         row: old_row,
         is_current,
     } = source_version;
-    let validated_stripes = reject!(stripes::validate_stripes(
-        txn,
-        command_id,
-        lease_row,
-        old_row.manifest.size,
-        &encrypted_copy.extents,
-        &encrypted_copy.stripes
-    )?);
+    // Everything that can be rejected is checked before the first change.
+    let mut validated_stripes = None;
+    let extents_by_part = match (&old_row.manifest.body, staged_parts) {
+        (Body::Parts { parts, .. }, Some((upload, staged_parts)))
+            if parts
+                .iter()
+                .map(number_and_size)
+                .eq(staged_parts.iter().map(number_and_size)) =>
+        {
+            reject!(multipart::take_parts(
+                txn,
+                bucket_and_key,
+                upload,
+                staged_parts
+            )?)
+        }
+        (_, Some(_)) => {
+            return Ok(Err(malformed(
+                "the encrypted copy has other parts than the object",
+            )));
+        }
+        (body, None) => {
+            validated_stripes = Some(reject!(stripes::validate_stripes(
+                txn,
+                command_id,
+                lease_row,
+                old_row.manifest.size,
+                &encrypted_copy.extents,
+                &encrypted_copy.stripes
+            )?));
+            match body {
+                Body::Extents(_) => Vec::new(),
+                Body::Parts { parts, .. } => {
+                    reject!(group_extents_by_part(&encrypted_copy.extents, parts))
+                }
+            }
+        }
+    };
 
     let mut new_row = old_row.clone();
     new_row.attributes.encryption = Some(Box::new(encrypted_copy.encryption.clone()));
@@ -60,10 +91,7 @@ pub(super) fn switch_to_encrypted_copy(
         // The old part rows are deleted with the old manifest, so store the new part rows under a
         // new upload id.
         Body::Parts { upload, parts } => {
-            for (part_ref, extents) in parts.iter().zip(reject!(group_extents_by_part(
-                &encrypted_copy.extents,
-                parts
-            ))) {
+            for (part_ref, extents) in parts.iter().zip(extents_by_part) {
                 let part = Part {
                     extents,
                     ..load_part_row(txn.table, *upload, part_ref)?
@@ -78,10 +106,16 @@ pub(super) fn switch_to_encrypted_copy(
             *upload = UploadId(command_id);
         }
     }
-    validated_stripes.write(txn.table)?;
+    if let Some(validated_stripes) = validated_stripes {
+        validated_stripes.write(txn.table)?;
+    }
     new_row.put(txn.table, new_row.row_key(bucket_and_key, is_current))?;
     versions::queue_version_release(txn, command_id, bucket_and_key, old_row)?;
     Ok(Ok(IndexSuccess::Done))
+}
+
+fn number_and_size(part: &PartRef) -> (u32, u64) {
+    (part.number, part.bytes)
 }
 
 fn group_extents_by_part(

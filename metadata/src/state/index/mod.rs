@@ -502,6 +502,23 @@ fn apply_client_command(
             (*bucket, key),
             *version,
             copy,
+            None,
+        ),
+        IndexCommand::EncryptFromUpload {
+            bucket,
+            key,
+            version,
+            copy,
+            upload,
+            parts,
+        } => encrypt::switch_to_encrypted_copy(
+            txn,
+            command_id,
+            lease_row,
+            (*bucket, key),
+            *version,
+            copy,
+            Some((*upload, parts)),
         ),
         IndexCommand::Restripe {
             bucket,

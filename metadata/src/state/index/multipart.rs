@@ -25,7 +25,7 @@ use tenfour_metadata_client::api::index::{
 };
 use tenfour_types::limits::{PART_BYTES_MIN, PARTS_MAX};
 use tenfour_types::{
-    Body, BucketId, CommandId, Manifest, ObjectKey, PartRef, StripeRow, UploadId, VersionId,
+    Body, BucketId, CommandId, Extent, Manifest, ObjectKey, PartRef, StripeRow, UploadId, VersionId,
 };
 
 pub(super) fn create(
@@ -226,6 +226,41 @@ pub(super) fn complete(
 }
 
 /// Aborts the upload and queues its parts to be freed.
+/// Removes an upload that consists of exactly `parts`, and returns their extents. The caller takes
+/// over their references to stripes.
+pub(super) fn take_parts(
+    txn: &mut ObjectGroupTxn<'_>,
+    bucket_and_key: (BucketId, &ObjectKey),
+    upload_id: UploadId,
+    parts: &[PartRef],
+) -> Result<Result<Vec<Vec<Extent>>, IndexRejection>, TableError> {
+    reject!(check_upload_exists(txn, bucket_and_key, upload_id)?);
+    let size = parts
+        .iter()
+        .fold(0_u64, |size, part| size.saturating_add(part.bytes));
+    let (unlisted_part_numbers, _) = reject!(validate_listed_parts(txn, upload_id, size, parts)?);
+    if let Some(part_number) = unlisted_part_numbers.first() {
+        return Ok(Err(IndexRejection::InvalidPart(*part_number)));
+    }
+    let upload_row_key = open_upload_key(bucket_and_key, upload_id);
+    let usage_row = UsageRow::Upload(&upload_row_key);
+    usage::record_change(
+        txn.table,
+        bucket_and_key.0,
+        usage_row,
+        Usage::of_parts(size),
+        Usage::default(),
+    )?;
+    txn.table.remove(Space::Uploads, &upload_row_key);
+    let mut extents_by_part = Vec::new();
+    for part_ref in parts {
+        extents_by_part.push(super::query::load_part_row(txn.table, upload_id, part_ref)?.extents);
+        txn.table
+            .remove(Space::Parts, &keys::part(upload_id, part_ref.number));
+    }
+    Ok(Ok(extents_by_part))
+}
+
 pub(super) fn abort(
     txn: &mut ObjectGroupTxn<'_>,
     command_id: CommandId,

@@ -9,13 +9,13 @@ mod table;
 use super::ScrubConfig;
 use super::progress::{ScrubCounters, ShardProblem};
 use super::state::{STATE_KEY, ScrubPhase, ScrubState};
-use crate::rate_limiter::RateLimiter;
 use crate::store::{DiskStore, ShardKey, StoredCopy};
-use crate::stripe_table::RowFetchError;
 use std::sync::Arc;
 use std::time::Duration;
 use table::TableScan;
 use tenfour_metadata_client::Metadata;
+use tenfour_metadata_client::jobs::JobKind;
+use tenfour_metadata_client::jobs::RateLimiter;
 use tenfour_rdma::Buffer;
 use tenfour_types::Scaled;
 use tenfour_types::shard_service::ShardError;
@@ -47,8 +47,6 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Why a scrub step failed.
 #[derive(Debug, thiserror::Error)]
 enum ScrubError {
-    #[error("failed to read the stripe table: {0}")]
-    StripeRows(#[from] RowFetchError),
     #[error("metadata request failed: {0}")]
     Metadata(#[from] tenfour_metadata_client::MetadataError),
     #[error("disk error: {0}")]
@@ -166,7 +164,8 @@ impl DiskScrubber {
             .store
             .run_blocking(move |store| store.list_copies(after_key, COPIES_PER_PAGE))
             .await??;
-        let limiter = RateLimiter::new(self.scrub_bytes_per_second());
+        let job = self.metadata.job(JobKind::Scrub);
+        let limiter = RateLimiter::new(self.scrub_bytes_per_second(job.operator_limit().is_some()));
         let sequence_limit = self.state.sequence_limit;
         for StoredCopy {
             key, record_bytes, ..
@@ -177,6 +176,7 @@ impl DiskScrubber {
         {
             let previous_disk_request_count = self.store.request_count();
             limiter.acquire(record_bytes as usize).await;
+            job.throttle(record_bytes as usize).await;
             if *self.operator_request_receiver.borrow() > self.state.covered_request_number {
                 return Ok(());
             }
@@ -267,8 +267,13 @@ impl DiskScrubber {
 
     /// Returns the scrub rate. A cycle that an operator requested runs at the configured maximum. A
     /// scheduled cycle runs just fast enough to finish on time.
-    fn scrub_bytes_per_second(&self) -> u64 {
-        let max_bytes_per_second = self.config.bytes_per_second;
+    /// An operator's limit for the whole node replaces the configured maximum.
+    fn scrub_bytes_per_second(&self, has_operator_limit: bool) -> u64 {
+        let max_bytes_per_second = if has_operator_limit {
+            0
+        } else {
+            self.config.bytes_per_second
+        };
         let Some(cycle_period) = self
             .config
             .cycle

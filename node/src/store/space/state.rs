@@ -32,7 +32,7 @@ const _: () = assert!(
 ///
 /// Zeroing in advance writes every byte twice, but saves a file system journal commit on each
 /// flush. For large records, the journal commit is cheaper than the zeroing.
-const LARGE_RECORD_BYTES: u32 = 256 << 10;
+const LARGE_RECORD_BYTES: u32 = 32 << 10;
 /// Mean record size below which zeroing resumes. It is lower than `LARGE_RECORD_BYTES`, so that a
 /// mixed load does not keep switching between the two modes.
 const SMALL_RECORD_BYTES: u32 = 16 << 10;
@@ -47,6 +47,11 @@ pub(in crate::store) struct SpaceState<F> {
     pub(in crate::store) current_generation_ids: HashSet<u64>,
     /// Segments without live records.
     pub(super) dead_segments: BTreeSet<u32>,
+    /// The live bytes and the number of every segment, so that compaction finds the emptiest ones
+    /// without a scan.
+    pub(super) segments_by_live_bytes: BTreeSet<(u64, u32)>,
+    /// No lower segment number is unused.
+    unused_number_hint: u32,
     /// Free segments that were truncated to their headers. Reusing one takes as much space as a new
     /// file.
     pub(in crate::store) truncated_segments: BTreeSet<u32>,
@@ -189,6 +194,11 @@ impl<F> SpaceState<F> {
                 .filter(has_no_live_records)
                 .map(|(number, _)| *number)
                 .collect(),
+            segments_by_live_bytes: segments
+                .iter()
+                .map(|(number, segment)| (segment.live_stats.bytes, *number))
+                .collect(),
+            unused_number_hint: 0,
             dirty_segments: segments.keys().copied().collect(),
             includes_headers_in_checkpoints: false,
             live_records_and_bytes: segments.values().fold((0, 0), |totals, segment| {
@@ -362,6 +372,8 @@ impl<F> SpaceState<F> {
     pub(in crate::store) fn start_generation(&mut self, header: SegmentHeader) -> bool {
         let previous_segment = self.segments.insert(header.number, Segment::new(header));
         if let Some(previous) = &previous_segment {
+            self.segments_by_live_bytes
+                .remove(&(previous.live_stats.bytes, header.number));
             self.current_generation_ids
                 .remove(&previous.header.generation_id);
             self.live_records_and_bytes = (
@@ -370,10 +382,20 @@ impl<F> SpaceState<F> {
             );
         }
         self.current_generation_ids.insert(header.generation_id);
+        self.segments_by_live_bytes.insert((0, header.number));
         self.dead_segments.insert(header.number);
         self.dirty_segments.insert(header.number);
         self.next_order = self.next_order.max(header.order + 1);
         previous_segment.is_some()
+    }
+
+    /// Returns the lowest number that no segment has. Segments are never removed while the disk is
+    /// open, so the search continues where it last ended.
+    pub(in crate::store) fn unused_segment_number(&mut self) -> u32 {
+        while self.segments.contains_key(&self.unused_number_hint) {
+            self.unused_number_hint += 1;
+        }
+        self.unused_number_hint
     }
 
     /// Includes the segment headers in all future checkpoints.
@@ -437,6 +459,15 @@ impl<F> SpaceState<F> {
         {
             self.dirty_segments.insert(row.segment_number);
             let live_stats = &mut segment.live_stats;
+            self.segments_by_live_bytes
+                .remove(&(live_stats.bytes, row.segment_number));
+            let new_bytes = if is_added {
+                live_stats.bytes + record_bytes
+            } else {
+                live_stats.bytes.saturating_sub(record_bytes)
+            };
+            self.segments_by_live_bytes
+                .insert((new_bytes, row.segment_number));
             if is_added {
                 live_stats.record_count += 1;
                 live_stats.bytes += record_bytes;
@@ -517,30 +548,37 @@ impl<F> SpaceState<F> {
             .any(|head| head.segment_number == segment_number)
     }
 
-    /// Returns the segments that can be recycled. Such a segment:
+    /// Whether a segment can be recycled. Such a segment:
     /// - has no live records,
     /// - has no tombstone for a record that still exists in another segment,
     /// - precedes the checkpoint, or was prepared before the last restart and never used, and
     /// - is indexed. An unindexed segment only appears to be empty.
+    pub(super) fn is_recyclable(&self, segment: &Segment) -> bool {
+        let header = &segment.header;
+        segment.live_stats.record_count == 0
+            && !self.is_active_or_next(header.number)
+            && !self.is_unindexed(header.order)
+            && (header.order < self.checkpointed_order
+                || header.order > self.log_end_position().order)
+            && segment
+                .tombstoned_generation_ids
+                .iter()
+                .all(|generation_id| {
+                    *generation_id == header.generation_id
+                        || !self.current_generation_ids.contains(generation_id)
+                })
+    }
+
     pub(in crate::store) fn recyclable_segments(&self) -> Vec<u32> {
-        let active_segment_order = self.log_end_position().order;
-        let is_recyclable = |segment: &Segment| {
-            !self.is_active_or_next(segment.header.number)
-                && !self.is_unindexed(segment.header.order)
-                && (segment.header.order < self.checkpointed_order
-                    || segment.header.order > active_segment_order)
-                && segment
-                    .tombstoned_generation_ids
-                    .iter()
-                    .all(|generation_id| {
-                        *generation_id == segment.header.generation_id
-                            || !self.current_generation_ids.contains(generation_id)
-                    })
+        let is_recyclable = |number: &u32| {
+            self.segments
+                .get(number)
+                .is_some_and(|segment| self.is_recyclable(segment))
         };
         self.dead_segments
             .iter()
             .copied()
-            .filter(|number| self.segments.get(number).is_some_and(is_recyclable))
+            .filter(is_recyclable)
             .collect()
     }
 }
@@ -681,6 +719,53 @@ mod tests {
                     );
                 }
             }
+        }
+    }
+
+    /// A full disk of 15 TB. Walking all its segments for each new one would take minutes.
+    #[test]
+    fn starting_a_segment_does_not_walk_the_others() {
+        const SEGMENT_BYTES: u32 = 64 << 20;
+        let space = crate::store::space::SpaceAccounting::<()>::new(
+            SEGMENT_BYTES,
+            20 << 40,
+            SpaceState::new(BTreeMap::new(), 0),
+        );
+        let mut state = space.lock();
+        let started_at = std::time::Instant::now();
+        for order in 1..=224_000 {
+            let number = state.unused_segment_number();
+            assert_eq!(u64::from(number) + 1, order);
+            state.start_generation(SegmentHeader {
+                generation_id: order,
+                order,
+                min_sequence: 0,
+                disk_generation: 0,
+                segment_bytes: SEGMENT_BYTES,
+                number,
+            });
+            state.active_head = Some(WriteHead {
+                segment_number: number,
+                file: Arc::new(()),
+                end_offset: 0,
+                ready_end_offset: 0,
+                limit_offset: SEGMENT_BYTES,
+            });
+            // Two segments are nearly empty, and are worth compacting together.
+            let is_sparse = [1_000, 200_000].contains(&number);
+            let row = IndexRow {
+                segment_number: number,
+                offset: FIRST_RECORD_OFFSET,
+                payload_bytes: if is_sparse { 1 } else { 63 << 20 },
+                sequence: 1,
+            };
+            state.update_live_stats(&row, true);
+            space.publish_dead_bytes(&state);
+            assert_eq!(
+                state.select_victims(&space, |_, _| true).len(),
+                if number > 200_000 { 2 } else { 0 }
+            );
+            assert!(started_at.elapsed().as_secs() < 60);
         }
     }
 }

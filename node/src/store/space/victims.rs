@@ -62,22 +62,30 @@ impl<F> SpaceState<F> {
         } else {
             usable_bytes / 2
         };
+        let active_segment_order = self.log_end_position().order;
         let is_candidate = |segment: &&Segment| {
             let Segment {
                 header,
                 live_stats,
                 tombstoned_generation_ids,
             } = segment;
-            live_stats.bytes <= live_bytes_max
-                && (live_stats.record_count > 0 || !tombstoned_generation_ids.is_empty())
+            (live_stats.record_count > 0 || !tombstoned_generation_ids.is_empty())
+                && !self.is_active_or_next(header.number)
+                && header.order < active_segment_order
+                && !self.is_recyclable(segment)
                 && is_eligible(header.generation_id, live_stats.record_count)
         };
-        let mut candidates: Vec<&Segment> = self.sealed_segments().filter(is_candidate).collect();
-        candidates.sort_unstable_by_key(|segment| segment.live_stats.bytes);
+        let candidates: Vec<&Segment> = self
+            .segments_by_live_bytes
+            .range(..=(live_bytes_max, u32::MAX))
+            .filter_map(|(_, number)| self.segments.get(number))
+            .filter(is_candidate)
+            .take(VICTIMS_MAX)
+            .collect();
         let mut live_bytes = 0;
         let mut max_record_bytes = u64::from(space.move_batch_bytes());
         let mut victim_count = 0;
-        for (output_segment_count, segment) in (0..).zip(candidates.iter().take(VICTIMS_MAX)) {
+        for (output_segment_count, segment) in (0..).zip(&candidates) {
             live_bytes += segment.live_stats.bytes;
             max_record_bytes = max_record_bytes.max(longest_record_upper_bound(segment.live_stats));
             if live_bytes == 0
@@ -94,25 +102,22 @@ impl<F> SpaceState<F> {
             .collect()
     }
 
-    /// Returns the total dead bytes in `sealed_segments`.
+    /// Returns the total dead bytes in the segments that are no longer written to and cannot be
+    /// recycled yet.
     fn dead_bytes(&self, space: &SpaceAccounting<F>) -> u64 {
+        if self.active_head.is_none() {
+            return 0;
+        }
         let usable_bytes = u64::from(space.segment_bytes - FIRST_RECORD_OFFSET);
-        self.sealed_segments()
-            .map(|segment| usable_bytes.saturating_sub(segment.live_stats.bytes))
-            .sum()
-    }
-
-    /// Returns the segments that are no longer written to and cannot be recycled yet.
-    fn sealed_segments(&self) -> impl Iterator<Item = &Segment> {
-        let active_segment_order = self.log_end_position().order;
-        let recyclable_segments = self.recyclable_segments();
-        self.segments
-            .values()
-            .filter(move |Segment { header, .. }| {
-                !self.is_active_or_next(header.number)
-                    && header.order < active_segment_order
-                    && recyclable_segments.binary_search(&header.number).is_err()
-            })
+        let mut sealed_count = self.segments.len() - self.recyclable_segments().len();
+        let mut sealed_live_bytes = self.live_records_and_bytes.1;
+        for head in [&self.active_head, &self.next_head].into_iter().flatten() {
+            if let Some(segment) = self.segments.get(&head.segment_number) {
+                sealed_count -= 1;
+                sealed_live_bytes -= segment.live_stats.bytes;
+            }
+        }
+        (sealed_count as u64 * usable_bytes).saturating_sub(sealed_live_bytes)
     }
 }
 

@@ -22,13 +22,13 @@ use tenfour_types::{
 /// The response to an [`IndexQuery`](super::IndexQuery), with the config version and log index at
 /// which it was read.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct VersionedIndexResponse {
+pub struct VersionedIndexResponse<Response = IndexResponse> {
     /// The latest config version that this metadata group has committed. If it is newer than the
     /// caller's, the caller must authorize the request again.
     pub config_version: ConfigVersion,
     /// Log index of the state that was read. `Watermark::reads_below` refers to this index.
     pub applied_index: u64,
-    pub response: IndexResponse,
+    pub response: Response,
     /// The config version of the last metadata group split that this group knows of. See
     /// [`SplitHistory`](crate::api::cluster::SplitHistory).
     ///

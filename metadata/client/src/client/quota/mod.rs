@@ -8,11 +8,9 @@
 mod plan;
 
 use crate::api::cluster::{ClusterCommand, ClusterRejection, Quota};
-use crate::api::index::{
-    BucketUsage, IndexQuery, IndexResponse, QuotaShare, USAGE_BUCKETS_MAX, Usage,
-    VersionedIndexResponse,
-};
-use crate::client::{Metadata, MetadataError, invalid_response_error};
+use crate::api::index::{BucketUsage, QuotaShare, USAGE_BUCKETS_MAX, Usage};
+use crate::api::queries;
+use crate::client::{Metadata, MetadataError};
 use plan::{AllocationStep, UsageAndShare};
 use std::time::Duration;
 use tenfour_types::{BucketId, MetaGroupId, Scaled as _};
@@ -100,21 +98,13 @@ impl Metadata {
         &self,
         bucket_ids: &[BucketId],
     ) -> Result<Option<Vec<(MetaGroupId, Vec<BucketUsage>)>>, MetadataError> {
-        let query = IndexQuery::Usage {
+        let query = queries::Usage {
             buckets: bucket_ids.to_vec(),
         };
-        let extract_usage =
-            |(group, response): (MetaGroupId, VersionedIndexResponse)| match response.response {
-                IndexResponse::Usage(usage) => Ok(usage.map(|usage| (group, usage))),
-                _ => Err(invalid_response_error()),
-            };
-        let usage_results = self
-            .query_all_groups(&query)
-            .await?
-            .into_iter()
-            .map(extract_usage);
-        let group_usages = usage_results.collect::<Result<Vec<_>, MetadataError>>()?;
-        Ok(group_usages.into_iter().collect())
+        let responses = self.query_all_groups(&query).await?.into_iter();
+        Ok(responses
+            .map(|(group, response)| Some((group, response.response?)))
+            .collect())
     }
 
     /// Reads the bucket's share and usage in each group. Polls until all groups have the same share

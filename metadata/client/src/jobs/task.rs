@@ -4,19 +4,19 @@ use std::future::Future;
 use tokio::task::{JoinError, JoinHandle};
 
 /// A task that is aborted when this handle is dropped. The task may then stop at any await point.
-pub(crate) struct BackgroundTask<T = ()>(JoinHandle<T>);
+pub struct BackgroundTask<T = ()>(JoinHandle<T>);
 
 impl<T: Send + 'static> BackgroundTask<T> {
-    pub(crate) fn spawn(future: impl Future<Output = T> + Send + 'static) -> Self {
+    pub fn spawn(future: impl Future<Output = T> + Send + 'static) -> Self {
         Self(tokio::spawn(future))
     }
 
     /// Waits for the task's result. Must not be called again once it has returned.
-    pub(crate) async fn join(&mut self) -> Result<T, JoinError> {
+    pub async fn join(&mut self) -> Result<T, JoinError> {
         (&mut self.0).await
     }
 
-    pub(crate) fn is_finished(&self) -> bool {
+    pub fn is_finished(&self) -> bool {
         self.0.is_finished()
     }
 }

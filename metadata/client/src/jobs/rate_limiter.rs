@@ -6,27 +6,32 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
 /// A rate limiter that allows no bursts. Being idle does not earn a higher rate later.
-pub(crate) struct RateLimiter {
+pub struct RateLimiter {
     units_per_second: AtomicU64,
     next_start_at: Mutex<Instant>,
 }
 
 impl RateLimiter {
     /// A rate of 0 means unlimited.
-    pub(crate) fn new(units_per_second: u64) -> Self {
+    pub fn new(units_per_second: u64) -> Self {
         Self {
             units_per_second: AtomicU64::new(units_per_second),
             next_start_at: Mutex::new(Instant::now()),
         }
     }
 
-    pub(crate) fn set_rate(&self, units_per_second: u64) {
-        self.units_per_second
-            .store(units_per_second, Ordering::Relaxed);
+    pub fn set_rate(&self, units_per_second: u64) {
+        let previous_rate = self
+            .units_per_second
+            .swap(units_per_second, Ordering::Relaxed);
+        if previous_rate != units_per_second {
+            // Time that was reserved at a low rate must not delay work at the new one.
+            *self.next_start_at.lock() = Instant::now();
+        }
     }
 
     /// Waits until `unit_count` more units may be processed.
-    pub(crate) async fn acquire(&self, unit_count: usize) {
+    pub async fn acquire(&self, unit_count: usize) {
         if let Some(start_at) = self.reserve(unit_count, Instant::now()) {
             sleep_until(start_at).await;
         }
@@ -34,7 +39,7 @@ impl RateLimiter {
 
     /// Returns whether `unit_count` more units can be processed within `time_limit`. Includes the
     /// wait for the units that earlier callers have already reserved.
-    pub(crate) fn can_finish_within(&self, unit_count: usize, time_limit: Duration) -> bool {
+    pub fn can_finish_within(&self, unit_count: usize, time_limit: Duration) -> bool {
         let units_per_second = self.units_per_second.load(Ordering::Relaxed);
         let required_ns = (unit_count as u64)
             .saturating_mul(1_000_000_000)
