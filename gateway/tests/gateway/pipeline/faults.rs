@@ -364,6 +364,35 @@ async fn gateway_gets_more_staging_slots_after_other_gateways_leave() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn busy_gateway_borrows_staging_slots_from_idle_gateways() {
+    let cluster = Cluster::start(14, 1).await;
+    let first = cluster.start_gateway().await;
+    let second = cluster.start_gateway().await;
+    let late = cluster.start_gateway().await;
+    let _jobs =
+        [&first, &second, &late].map(|gateway| gateway.start_jobs(Duration::ZERO, Duration::ZERO));
+    assert_eq!(late.free_staging_slot_count(), 14);
+    let idle_slot_count = || first.free_staging_slot_count() + second.free_staging_slot_count();
+    let initial_idle_slot_count = idle_slot_count();
+
+    let keys: Vec<String> = (0..6).map(|index| format!("object-{index}")).collect();
+    let borrow = async {
+        while late.free_staging_slot_count() < 14 * 4 {
+            let writes = (0..)
+                .zip(&keys)
+                .map(|(seed, key)| round_trip(&late, key, seed, 1_100_000));
+            futures::future::join_all(writes).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), borrow)
+        .await
+        .expect("the busy gateway did not get more staging slots");
+    assert!(idle_slot_count() < initial_idle_slot_count);
+    round_trip(&first, "first", 1, 3_000_000).await;
+    round_trip(&second, "second", 2, 3_000_000).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hung_disk_does_not_affect_other_disks_of_its_node() {
     let cluster = Cluster::start_with_two_disks_each(14).await;
     let mut config = cluster.gateway_config();

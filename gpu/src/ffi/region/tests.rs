@@ -141,7 +141,7 @@ fn copies_both_ways_and_hashes_on_device() {
 fn non_device_memory_is_rejected() {
     let devices = CudaDevices::default();
     let allocation = DeviceAllocation::new(10_000);
-    let host_buffer = vec![0_u8; 100];
+    let host_buffer = [0_u8; 100];
     let start_address = allocation.start_address;
     let pinned_memory = PinnedMemory::new(&allocation.context, 100).unwrap();
     let region_error = |range: BorrowedRange| devices.region(range).unwrap_err();

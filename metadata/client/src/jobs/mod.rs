@@ -274,7 +274,7 @@ mod tests {
             async move {
                 let _alive = alive;
                 assert!(run_count > 1, "first\nrun");
-                std::future::pending().await;
+                std::future::pending::<()>().await;
             }
         });
         runs.recv().await.unwrap();
