@@ -10,12 +10,12 @@
 use crate::map::{ClusterMap, DiskState, NodeState};
 use crate::redundancy::node_tolerance;
 use std::collections::BTreeMap;
-use tenfour_types::limits::TOTAL_SHARDS;
+use tenfour_types::limits::{PARITY_SHARDS, TOTAL_SHARDS};
 use tenfour_types::{DiskId, NodeId, PlacementOverride, ShardIndex, StripeRow};
 
 impl ClusterMap {
     /// Whether a misplaced shard should stay where it is instead of returning to its home disk. It
-    /// stays if all of these hold:
+    /// stays while its home node is crowded with other shards of the stripe, or if all of these hold:
     ///
     /// - The stripe's tolerance would drop with all its shards on their home disks. This can happen
     ///   while slots are moving to new nodes.
@@ -28,6 +28,9 @@ impl ClusterMap {
         {
             return false;
         }
+        if self.is_home_node_crowded(row, index) {
+            return true;
+        }
         let home_nodes = row
             .shards()
             .filter_map(|index| self.node_of(self.home_disk_of(row, index)?));
@@ -37,6 +40,34 @@ impl ClusterMap {
         // such a stripe's shards still return to their home disks.
         home_tolerance < self.redundancy(row).node_tolerance
             && home_tolerance < Some(self.attainable_node_tolerance())
+    }
+
+    /// Whether a shard's return would leave more shards on one node than the stripe can lose, and
+    /// another shard could return first without doing so. If none could, waiting would never end.
+    fn is_home_node_crowded(&self, row: &StripeRow, index: ShardIndex) -> bool {
+        let home_node = |index| self.node_of(self.home_disk_of(row, index)?);
+        let current_node = |index| match row.override_for(index) {
+            Some(disk) => self.node_of(disk),
+            None => home_node(index),
+        };
+        let has_room = |index| {
+            let node = home_node(index);
+            // Shards with the same home node return together, so the lower indexes count as there.
+            let is_on_node = |other: &ShardIndex| {
+                *other != index
+                    && (current_node(*other) == node || *other < index && home_node(*other) == node)
+            };
+            row.shards().filter(is_on_node).count() < PARITY_SHARDS
+        };
+        let changes_node = |index| current_node(index) != home_node(index);
+        let home_nodes = row.shards().filter_map(home_node);
+        changes_node(index)
+            && !has_room(index)
+            && self.redundancy(row).node_tolerance > Some(0)
+            && node_tolerance(home_nodes, row.shape()) > Some(0)
+            && row
+                .shards()
+                .any(|other| changes_node(other) && has_room(other))
     }
 
     /// Whether the stripe's tolerance would drop if the slot at `index` completed its move now.
@@ -360,6 +391,29 @@ mod tests {
         assert!(replanned_stripe.overrides.iter().all(|shard_override| {
             !map.should_stay_misplaced(&replanned_stripe, shard_override.index)
         }));
+    }
+
+    #[test]
+    fn shard_does_not_return_to_a_node_that_holds_four_others() {
+        let mut map = ClusterMap::default();
+        add_nodes(&mut map, 1..=14);
+        map.groups = plan(&map, 1);
+        let mut row = stripe_on_nodes(&map, &[1]);
+        let home_disks: Vec<DiskId> = ShardIndex::all()
+            .map(|index| map.home_disk_of(&row, index).unwrap())
+            .collect();
+        let shard = |index| ShardIndex::new(index).unwrap();
+        // Shard 0 is on another node, and shards 1 to 4 are on its home node.
+        row.overrides = (0..5)
+            .map(|index| PlacementOverride {
+                index: shard(index),
+                disk: home_disks[if index == 0 { 13 } else { 0 }],
+            })
+            .collect();
+        assert!(map.should_stay_misplaced(&row, shard(0)));
+        assert!((1..5).all(|index| !map.should_stay_misplaced(&row, shard(index))));
+        row.overrides.pop();
+        assert!(!map.should_stay_misplaced(&row, shard(0)));
     }
 
     /// Scenario: a node fails while stripes are being written, and rejoins in another rack.
