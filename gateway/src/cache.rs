@@ -179,6 +179,18 @@ impl ReadCache {
         }
     }
 
+    /// Faults in one page for later entries, unless the cache already has `wanted_bytes` of memory or
+    /// its capacity. Returns whether it did.
+    pub(crate) fn prefault_page(&self, wanted_bytes: u64) -> bool {
+        let held_bytes =
+            self.used_bytes.load(Ordering::Relaxed) + self.page_buffers.idle_bytes() as u64;
+        let is_needed = held_bytes + PAGE_BYTES as u64 <= wanted_bytes.min(self.capacity_bytes);
+        if is_needed {
+            self.page_buffers.add_prefaulted();
+        }
+        is_needed
+    }
+
     /// Returns the bytes of `range`, if it lies within one page and is cached.
     pub(crate) fn get_within_page(
         &self,
@@ -276,37 +288,38 @@ impl ReadCache {
         let Some(table) = &self.table else { return };
         increment(&self.counters.cache_misses);
         let len = (range.end - range.start) as usize;
+        let has_room = table.weight() + entry_bytes(len) <= table.capacity();
+        let Some(elapsed_ticks) = self.admit(&range, has_room) else {
+            return;
+        };
         // The `contains_key` check avoids most duplicate copies when several requests read the same
         // range at once.
-        if len > PAGE_BYTES
-            || !self.should_admit(
-                &range,
-                table.weight() + entry_bytes(len) <= table.capacity(),
-            )
-            || table.contains_key(&range)
-        {
+        if len > PAGE_BYTES || table.contains_key(&range) {
             return;
         }
         let Some(entry) = self.copy_to_entry(len, slices) else {
             return;
         };
         table.insert(range, entry);
-        // This is already the second read, so the entry ranks above those without hits.
-        table.get(&range);
+        // The second read counts as a hit, unless it followed the first at once, as in a scan that
+        // opens every object twice.
+        if elapsed_ticks > 0 {
+            table.get(&range);
+        }
         self.counters
             .cache_bytes
             .store(table.weight(), Ordering::Relaxed);
     }
 
-    /// Records a miss, and returns whether the range should be cached.
-    fn should_admit(&self, range: &StripeRange, has_room: bool) -> bool {
+    /// Records a miss, and returns the ticks since the range's previous read if it should be cached.
+    fn admit(&self, range: &StripeRange, has_room: bool) -> Option<u32> {
         let read_bytes = self
             .read_bytes
             .fetch_add(u64::from(range.end - range.start), Ordering::Relaxed);
         let clock = read_bytes / (self.capacity_bytes / TICKS_PER_CAPACITY).max(1);
         self.admission_filter
             .record_read(range, clock as u32)
-            .is_some_and(|elapsed_ticks| {
+            .filter(|&elapsed_ticks| {
                 has_room
                     || u64::from(elapsed_ticks) < TICKS_PER_CAPACITY
                     || rand::random::<u64>().is_multiple_of(TURNOVER_DIVISOR)
@@ -332,6 +345,8 @@ impl ReadCache {
             return None;
         }
         let mut buffer = self.page_buffers.take(len);
+        self.page_buffers
+            .trim((self.capacity_bytes - previous_used_bytes - charged_bytes) as usize);
         let mut block_checksums = Vec::with_capacity(len.div_ceil(CRC_BLOCK_BYTES));
         for mut slice in slices.iter().map(AsRef::as_ref) {
             // Checksum each block of the source while the copy has it in the CPU cache.
@@ -709,6 +724,27 @@ mod tests {
                 && !read_through(&cache, 100, 256 * KIB)
                 && read_through(&cache, 100, 256 * KIB)
         );
+    }
+
+    #[test]
+    fn prefaulted_pages_are_used_and_count_against_the_capacity() {
+        let cache = new_cache(8 << 20);
+        let prefault = |wanted_bytes| {
+            (0..20)
+                .filter(|_| cache.prefault_page(wanted_bytes))
+                .count()
+        };
+        assert_eq!(prefault(3 << 20), 3);
+        read_through(&cache, 0, PAGE_BYTES);
+        read_through(&cache, 0, PAGE_BYTES);
+        assert_eq!(cache.page_buffers.idle_bytes(), 2 << 20);
+        assert_eq!(prefault(u64::MAX), 4);
+        for stripe_counter in 1..20 {
+            read_through(&cache, stripe_counter, 256 * KIB);
+            read_through(&cache, stripe_counter, 256 * KIB);
+            let used_bytes = cache.used_bytes.load(Ordering::Relaxed) as usize;
+            assert!(used_bytes + cache.page_buffers.idle_bytes() <= 8 << 20);
+        }
     }
 
     #[test]

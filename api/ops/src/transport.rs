@@ -96,6 +96,15 @@ impl TrafficByTransport {
         }
     }
 
+    /// Returns the bytes written to nodes and read from them.
+    pub fn total_bytes(&self) -> u64 {
+        let counters = self
+            .0
+            .iter()
+            .flat_map(|traffic| [&traffic.stored_bytes, &traffic.fetched_bytes]);
+        counters.map(|bytes| bytes.load(Ordering::Relaxed)).sum()
+    }
+
     /// Counts a shard written to a node.
     pub fn record_store(&self, provider: Provider, bytes: usize) {
         let traffic = self.get(provider);

@@ -72,7 +72,7 @@ pub struct UpArguments {
     pub codec: String,
     /// Size of each gateway's cache for frequently read object data. 0 disables the cache. `auto`
     /// means one eighth of the machine's memory, or of the cgroup's limit. Memory is allocated as
-    /// the cache fills [default: `auto`, divided among the gateways].
+    /// data passes through the gateway [default: `auto`, divided among the gateways].
     #[arg(long, value_name = "SIZE", value_parser = tenfour_daemon::config::parse_cache_size)]
     pub cache: Option<ByteSize>,
     /// Access key of a new cluster's root user; generated if omitted.

@@ -274,6 +274,7 @@ async fn serve_until_shutdown(
         gateway_file.metadata_backup_every.0,
         gateway_file.metadata_backups_kept.0,
     );
+    let _prefault_task = gateway.start_prefaulting_cache();
     let snapshot_all_counters = &|| {
         let counters = gateway
             .counters()

@@ -18,6 +18,7 @@ pub mod encrypt;
 mod import;
 mod lifecycle;
 mod link_reports;
+mod prefault;
 mod repack;
 mod replication;
 pub(crate) mod restripe;

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// Maximum total size of the idle buffers in one pool.
+/// A dropped buffer is freed if the pool's idle buffers would exceed this size.
 const IDLE_BYTES_MAX: usize = 16 << 20;
 
 /// A pool of equally sized buffers. Clones share the pool.
@@ -44,6 +44,24 @@ impl BufferPool {
         } else {
             bytes
         }
+    }
+
+    pub(crate) fn idle_bytes(&self) -> usize {
+        self.idle_buffers.lock().len() * self.buffer_bytes
+    }
+
+    /// Adds an idle buffer whose memory is resident.
+    pub(crate) fn add_prefaulted(&self) {
+        // Zeros would be allocated without touching the memory.
+        let storage = vec![1; self.buffer_bytes].into();
+        self.idle_buffers.lock().push_front(storage);
+    }
+
+    /// Frees the idle buffers beyond `bytes_max`.
+    pub(crate) fn trim(&self, bytes_max: usize) {
+        self.idle_buffers
+            .lock()
+            .truncate(bytes_max / self.buffer_bytes);
     }
 
     /// Returns an empty buffer with a capacity of at least `bytes`.
