@@ -25,7 +25,6 @@ use tenfour_erasure::Codec;
 use tenfour_kms::service::ServiceConfigError;
 use tenfour_kms::{KeyManager, KeysConfig};
 use tenfour_metadata_client::api::links::Reporter;
-use tenfour_metadata_client::jobs;
 use tenfour_metadata_client::{Lease, Metadata, MetadataClientOptions, MetadataError};
 use tenfour_ops::NotReady;
 use tenfour_ops::counters::GatewayCounters;
@@ -271,10 +270,7 @@ impl Gateway {
             .wait_for_connections(INITIAL_CONNECT_TIMEOUT.scaled())
             .await;
         let gateway_state = Arc::new(GatewayState {
-            _job_report_task: jobs::start_reporting(
-                &metadata,
-                Reporter::Gateway(config.name.clone()),
-            ),
+            _job_report_task: metadata.start_job_reports(Reporter::Gateway(config.name.clone())),
             name: config.name,
             cluster_id: config.cluster,
             cluster_key: config.cluster_key,

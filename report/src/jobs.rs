@@ -17,6 +17,10 @@ pub const COLUMN_TITLES: [&str; 6] = [
     "panics",
 ];
 
+pub fn is_paused(jobs: &JobsStatus, job: JobKind) -> bool {
+    jobs.settings.paused.contains(job.name())
+}
+
 /// Returns one sentence for each job that needs attention, and for a maintenance window.
 pub fn describe_warnings(jobs: &JobsStatus) -> Vec<String> {
     let mut warnings = Vec::new();

@@ -233,7 +233,7 @@ pub async fn return_to_service(
             ", and then run this command again to return its lost disks"
         };
         return Ok(format!(
-            "node {node_number} has been returned to service: start it now{disk_hint}"
+            "node {node_number} has been returned to service: start it if it is not running{disk_hint}"
         ));
     }
     let reported_disks = status

@@ -1,7 +1,9 @@
 //! Reports the progress of shard repair.
 
+use crate::jobs::is_paused;
 use serde_json::{Value, json};
 use tenfour_metadata_client::api::cluster::{ClusterStatus, RepairProgress};
+use tenfour_metadata_client::jobs::JobKind;
 use tenfour_placement::NodeState;
 
 /// Sums the repair progress of all nodes.
@@ -70,6 +72,9 @@ pub fn to_text(status: &ClusterStatus) -> String {
         .map(|(id, _)| id.to_string())
         .collect();
     let activity_text = match total.shards_left {
+        _ if is_paused(&status.jobs, JobKind::Repair) => {
+            "paused, so the shards left are not counted".to_owned()
+        }
         0 if down_node_names.is_empty() => "nothing to do".to_owned(),
         // The disks of a down node stay assigned to their placement groups, so their shards are not
         // rebuilt until the node is marked out.

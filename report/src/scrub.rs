@@ -36,8 +36,9 @@ pub fn bad_shards(total: &ScrubProgress) -> u64 {
 }
 
 /// Returns the line for `tenfour status`.
-pub fn to_text(total: &ScrubProgress) -> String {
+pub fn to_text(total: &ScrubProgress, is_paused: bool) -> String {
     let activity_text = match total.disks_in_progress {
+        _ if is_paused => "paused".to_owned(),
         0 => "idle".to_owned(),
         disk_count => {
             let percent_done = 100 * total.bytes_read / total.bytes_to_read.max(1);
@@ -94,7 +95,7 @@ mod tests {
             ..ScrubProgress::default()
         };
         assert_eq!(
-            to_text(&idle_progress),
+            to_text(&idle_progress, false),
             "scrub: idle; every disk was fully scanned within the last 3 days; bad shards \
              since the nodes started: 0, awaiting repair: 0"
         );
@@ -109,10 +110,13 @@ mod tests {
             pending_rebuilds: 1,
             ..idle_progress
         };
-        let text = to_text(&ScrubProgress {
-            oldest_cycle_age_seconds: None,
-            ..busy_progress
-        });
+        let text = to_text(
+            &ScrubProgress {
+                oldest_cycle_age_seconds: None,
+                ..busy_progress
+            },
+            false,
+        );
         assert_eq!(
             text,
             "scrub: scanning 2 disks, 25 % done; not every disk has been scanned yet; bad shards \

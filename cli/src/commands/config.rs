@@ -568,7 +568,11 @@ fn load_effective_options(role: &str, file: &Path, host_name: Option<&str>) -> R
     }
     match role {
         "meta" => load_as_table::<MetaFile>(file, host_name),
-        "node" => load_as_table::<NodeFile>(file, host_name),
+        "node" => {
+            let mut options = config::read_process_config::<NodeFile>(file, host_name)?;
+            options.staging = Some(options.staging_size());
+            Ok(Table::try_from(options)?)
+        }
         _ => load_as_table::<GatewayFile>(file, host_name),
     }
 }

@@ -7,7 +7,6 @@ mod discrepancies;
 pub mod generate;
 mod hosts;
 pub mod import;
-pub mod jobs;
 pub mod join;
 pub mod operation;
 pub mod remotes;

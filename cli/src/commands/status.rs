@@ -10,6 +10,8 @@ use anyhow::Result;
 use serde_json::{Value, json};
 use std::io::{IsTerminal, stdout};
 use std::sync::Arc;
+use tenfour_metadata_client::jobs::JobKind;
+use tenfour_report::jobs::is_paused;
 use used_ids::UsedIds;
 
 use tenfour_daemon::report::counters::{self, Counters};
@@ -154,7 +156,10 @@ impl StatusReport {
             session.print(line);
         }
         session.print(backups::to_text(&overview.backups));
-        session.print(scrub::to_text(&scrub::total_progress(status)));
+        session.print(scrub::to_text(
+            &scrub::total_progress(status),
+            is_paused(&status.jobs, JobKind::Scrub),
+        ));
         session.print(overview.remaining_moves.to_text());
         if let Some(lifecycle_text) = overview.lifecycle.to_text(iso_date) {
             outln!(session, "{lifecycle_text}");

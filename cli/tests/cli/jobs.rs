@@ -68,6 +68,12 @@ fn jobs_are_restarted_paused_and_limited_and_status_shows_it() {
 
     run("job pause repair");
     assert!(status().contains("job repair is paused"), "{}", status());
+    assert!(status().contains("repair: paused"), "{}", status());
+    let (has_scrubbed, text) = run_tenfour(&cluster, "admin scrub");
+    assert!(
+        !has_scrubbed && text.contains("job resume repair"),
+        "{text}"
+    );
     run("job resume repair");
     assert!(!status().contains("paused"));
     assert!(!run_tenfour(&cluster, "job pause housekeeping").0);

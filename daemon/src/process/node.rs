@@ -25,7 +25,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tenfour_metadata_client::api::cluster::{Heartbeat, OfflineDisk};
 use tenfour_metadata_client::api::links::Reporter;
-use tenfour_metadata_client::jobs;
 use tenfour_metadata_client::{ConfigScope, Metadata};
 use tenfour_node::config::DIRECT_READ_CONNECTIONS_MAX;
 use tenfour_node::{
@@ -171,7 +170,7 @@ async fn serve_until_stopped(
         return Ok(StopReason::NoDiskAvailable);
     };
     let node = &running_node.node;
-    let job_report_task = jobs::start_reporting(metadata, Reporter::Node(NodeId(node_file.id)));
+    let job_report_task = metadata.start_job_reports(Reporter::Node(NodeId(node_file.id)));
     let tasks = BackgroundTasks {
         repair: node.start_repair(metadata.clone()),
         garbage_collector: node.start_gc(metadata.clone()),

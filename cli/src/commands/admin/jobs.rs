@@ -1,7 +1,7 @@
 //! `tenfour job` and `tenfour admin maintenance`: control background work without a restart.
 
-use super::admin::commit_cluster_command;
-use super::session::{Session, outln};
+use super::commit_cluster_command;
+use crate::commands::session::{Session, outln};
 use anyhow::{Result, anyhow, bail};
 use serde_json::json;
 use std::time::Duration;
@@ -59,7 +59,7 @@ pub async fn run(session: &Session, command: JobCommand) -> Result<()> {
         ),
         JobCommand::Resume { job } => (
             Some(JobChange::Resume { job: name_of(job) }),
-            Some(format!("resumed {}", job.name())),
+            Some(format!("{} is enabled", job.name())),
         ),
         JobCommand::Limit { job, rate } => {
             let per_second = parse_limit(job, &rate)?;
@@ -93,19 +93,14 @@ fn parse_limit(job: JobKind, text: &str) -> Result<Option<u64>> {
     let limit = match unit {
         _ if number.eq_ignore_ascii_case("default") => return Ok(None),
         _ if number.eq_ignore_ascii_case("unlimited") => return Ok(Some(0)),
-        JobUnit::Bytes => {
-            number
-                .parse::<ByteSize>()
-                .map_err(|error| anyhow!("invalid rate {text:?}: {error}"))?
-                .0
-        }
+        JobUnit::Bytes => number.parse::<ByteSize>()?.0,
         JobUnit::Items(items) => number.parse().map_err(|_| {
             anyhow!("invalid rate {text:?}: give a whole number of {items} per second")
         })?,
     };
     if limit == 0 {
         bail!(
-            "a rate of 0 is ambiguous: use `unlimited`, or `tenfour job pause {}`",
+            "the rate must be at least 1: use `unlimited` for no limit, or `tenfour job pause {}`",
             job.name()
         );
     }
@@ -115,8 +110,8 @@ fn parse_limit(job: JobKind, text: &str) -> Result<Option<u64>> {
 /// Starts, ends or shows the maintenance window.
 pub(super) async fn maintain(session: &Session, period: Option<Period>, end: bool) -> Result<()> {
     let until_ms = match period {
-        Some(Period(period)) if period.is_zero() || period > MAINTENANCE_MAX => {
-            bail!("--for must be more than 0, and at most 7 days")
+        Some(Period(period)) if period.as_secs() == 0 || period > MAINTENANCE_MAX => {
+            bail!("--for must be between 1s and 7d; --end ends the maintenance")
         }
         Some(Period(period)) => Some(now_ms() + period.as_millis() as u64),
         None => end.then_some(0),

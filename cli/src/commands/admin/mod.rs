@@ -9,6 +9,7 @@ mod encrypt;
 pub mod explain;
 mod gateways;
 mod inventory;
+pub mod jobs;
 mod key_usage;
 mod kms;
 mod lay_groups;
@@ -223,9 +224,7 @@ pub async fn run(session: &Session, command: AdminCommand) -> Result<()> {
             )
             .await
         }
-        AdminCommand::Maintenance { period, end } => {
-            super::jobs::maintain(session, period, end).await
-        }
+        AdminCommand::Maintenance { period, end } => jobs::maintain(session, period, end).await,
         AdminCommand::Kms(command) => kms::run(session, command).await,
         AdminCommand::Collect(command) => collect::run(session, command).await,
         AdminCommand::CreatePlacementGroups { count } => lay_groups::run(session, count).await,
@@ -240,10 +239,7 @@ pub async fn run(session: &Session, command: AdminCommand) -> Result<()> {
     }
 }
 
-pub(super) async fn commit_cluster_command(
-    metadata: &Metadata,
-    command: ClusterCommand,
-) -> Result<()> {
+async fn commit_cluster_command(metadata: &Metadata, command: ClusterCommand) -> Result<()> {
     match metadata.cluster_command(command).await? {
         Ok(_) => Ok(()),
         Err(error) => bail!("the metadata service rejected the command: {error}"),

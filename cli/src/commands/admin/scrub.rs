@@ -11,8 +11,10 @@ use std::time::Duration;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_metadata_client::api::cluster::{ClusterStatus, ClusterSuccess, ScrubProgress};
+use tenfour_metadata_client::jobs::JobKind;
 use tenfour_placement::NodeState;
 use tenfour_report::fetch_cluster_status;
+use tenfour_report::jobs::is_paused;
 use tenfour_report::scrub::{bad_shards, total_progress};
 use tenfour_report::units::ByteSize;
 use tenfour_types::{NodeId, Scaled};
@@ -27,7 +29,17 @@ const REPAIR_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// repairs to finish.
 pub async fn run(session: &Session, should_wait: bool) -> Result<()> {
     let metadata = session.metadata().await?;
-    let totals_before = total_progress(&fetch_cluster_status(&metadata).await?);
+    let status = fetch_cluster_status(&metadata).await?;
+    // A scrub leaves the shards of lost and replaced disks to repair, so it needs both jobs.
+    for job in [JobKind::Scrub, JobKind::Repair] {
+        if is_paused(&status.jobs, job) {
+            bail!(
+                "cannot scrub while the job {0} is paused: run `tenfour job resume {0}`, or check the shards with `tenfour admin verify`",
+                job.name()
+            );
+        }
+    }
+    let totals_before = total_progress(&status);
     let scrub_request_number = match metadata.cluster_command(ClusterCommand::Scrub).await? {
         Ok(ClusterSuccess::ScrubRequestNumber(scrub_request_number)) => scrub_request_number,
         Ok(response) => {

@@ -2,9 +2,9 @@
 //! cluster: `status`, `top`, `admin`, `job`, `import` or `remote`. The admin API is generated from the
 //! same definitions.
 
+use crate::commands::admin::jobs::{self, JobCommand};
 use crate::commands::admin::{self, AdminCommand};
 use crate::commands::import::{self, ImportCommand};
-use crate::commands::jobs::{self, JobCommand};
 use crate::commands::remotes::{self, RemoteCommand};
 use crate::commands::session::Session;
 use crate::commands::status::{self, StatusArguments};

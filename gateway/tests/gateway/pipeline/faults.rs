@@ -377,17 +377,18 @@ async fn busy_gateway_borrows_staging_slots_from_idle_gateways() {
 
     let keys: Vec<String> = (0..6).map(|index| format!("object-{index}")).collect();
     let borrow = async {
-        while late.free_staging_slot_count() < 14 * 4 {
+        while late.free_staging_slot_count() < 14 * 4
+            || idle_slot_count() >= initial_idle_slot_count
+        {
             let writes = (0..)
                 .zip(&keys)
-                .map(|(seed, key)| round_trip(&late, key, seed, 1_100_000));
+                .map(|(seed, key)| round_trip(&late, key, seed, 5_500_000));
             futures::future::join_all(writes).await;
         }
     };
     tokio::time::timeout(Duration::from_secs(60), borrow)
         .await
-        .expect("the busy gateway did not get more staging slots");
-    assert!(idle_slot_count() < initial_idle_slot_count);
+        .expect("the busy gateway did not get the idle gateways' staging slots");
     round_trip(&first, "first", 1, 3_000_000).await;
     round_trip(&second, "second", 2, 3_000_000).await;
 }

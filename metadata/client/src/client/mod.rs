@@ -12,6 +12,7 @@ mod config;
 mod export;
 mod follow;
 mod groups;
+mod job_reports;
 mod join;
 mod lease;
 mod level;
@@ -216,10 +217,6 @@ impl Metadata {
     /// Returns this process's handle to a kind of background job.
     pub fn job(&self, kind: JobKind) -> Job {
         Job::new(Arc::clone(&self.inner.jobs), kind)
-    }
-
-    pub(crate) fn job_registry(&self) -> &JobRegistry {
-        &self.inner.jobs
     }
 
     /// Returns the cached cluster map.

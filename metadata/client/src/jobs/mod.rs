@@ -15,9 +15,6 @@ pub use rate_limiter::RateLimiter;
 pub use task::BackgroundTask;
 
 use crate::api::jobs::{JobReport, JobReports, JobSettings, Panics};
-use crate::api::links::{REPORT_INTERVAL, Reporter};
-use crate::api::queries;
-use crate::client::Metadata;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -27,7 +24,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tenfour_types::Scaled as _;
 use tenfour_types::backoff::Backoff;
-use tenfour_types::level::JOB_CONTROL_LEVEL;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -67,7 +63,20 @@ impl Default for JobRegistry {
 }
 
 impl JobRegistry {
-    fn take_reports(&self, elapsed: Duration) -> JobReports {
+    /// Keeps all jobs from running until [`Self::apply_settings`] is called.
+    pub(crate) fn await_settings(&self) {
+        self.settings.send_replace(None);
+    }
+
+    /// With `None`, keeps the current settings, or starts with the defaults.
+    pub(crate) fn apply_settings(&self, settings: Option<JobSettings>) {
+        self.settings.send_if_modified(|current| {
+            let settings = settings.or_else(|| current.clone()).unwrap_or_default();
+            current.replace(settings) != *current
+        });
+    }
+
+    pub(crate) fn take_reports(&self, elapsed: Duration) -> JobReports {
         let report_of = |kind: JobKind| {
             let mut state = self.states[kind as usize].lock();
             let units = std::mem::take(&mut state.unreported_units);
@@ -84,34 +93,6 @@ impl JobRegistry {
         };
         JobKind::ALL.into_iter().filter_map(report_of).collect()
     }
-}
-
-/// Reports on this process's jobs and applies the operators' settings, until the returned task is
-/// dropped. Call this before starting the jobs.
-pub fn start_reporting(metadata: &Metadata, reporter: Reporter) -> BackgroundTask {
-    metadata.job_registry().settings.send_replace(None);
-    let metadata = metadata.clone();
-    BackgroundTask::spawn(async move {
-        let registry = metadata.job_registry();
-        let mut reported_at = Instant::now();
-        loop {
-            let mut settings = None;
-            if metadata.level() >= JOB_CONTROL_LEVEL {
-                let reports = registry.take_reports(reported_at.elapsed());
-                reported_at = Instant::now();
-                let query = queries::ReportJobs {
-                    reporter: reporter.clone(),
-                    reports,
-                };
-                settings = metadata.cluster_query(query).await.ok();
-            }
-            registry.settings.send_if_modified(|current| {
-                let settings = settings.or_else(|| current.clone()).unwrap_or_default();
-                current.replace(settings) != *current
-            });
-            sleep(REPORT_INTERVAL.scaled()).await;
-        }
-    })
 }
 
 /// A process's handle to one kind of job. All its tasks share the job's rate limit.
