@@ -9,11 +9,13 @@
 //! An extent is the part of an object that is stored in one stripe. It is cached in pages (see
 //! [`PagedExtent`]). A page's checksums are verified just before it is sent, so the send finds the
 //! data still in the CPU cache.
-//!
 //! Admission costs a copy, so it must pay off. The [`AdmissionFilter`] admits a range on its second
 //! read. Once the cache is full, it also requires that the range would still have been cached since
 //! its previous read. A data set that exceeds the cache therefore leaves one part cached, instead of
 //! passing through it on every epoch. The `quick_cache` crate evicts entries without hits first.
+//!
+//! While prefaulted memory is unused, large ranges are admitted on their first read.
+//!
 //!
 //! The cache does not use RDMA-registered memory, so that it never competes with requests for
 //! buffers. Cached data is copied once on its way to the client, as in any other read.
@@ -51,6 +53,10 @@ const IN_FLIGHT_RESERVE_DIVISOR: usize = 16;
 /// [`FILTER_ENTRIES_MIN`] ranges.
 const BYTES_PER_FILTER_ENTRY: usize = 64 << 10;
 const FILTER_ENTRIES_MIN: usize = 1 << 16;
+
+/// Ranges from this size on may be admitted on their first read. Smaller ones cost too little to read
+/// again.
+const FIRST_READ_BYTES_MIN: usize = 256 << 10;
 
 /// The filter's clock ticks this many times while as many bytes are read as the cache holds.
 const TICKS_PER_CAPACITY: u64 = 16;
@@ -118,6 +124,8 @@ pub(crate) struct ReadCache {
     read_bytes: AtomicU64,
     /// Evicted pages are used again, because faulting in new memory costs more than the copy.
     page_buffers: BufferPool,
+    /// How much memory the cache held when it last prefaulted a page.
+    prefaulted_bytes: AtomicU64,
 }
 
 #[derive(Clone)]
@@ -176,6 +184,7 @@ impl ReadCache {
             capacity_bytes: capacity_bytes as u64,
             read_bytes: AtomicU64::new(0),
             page_buffers: BufferPool::new(PAGE_BYTES),
+            prefaulted_bytes: AtomicU64::new(0),
         }
     }
 
@@ -187,6 +196,8 @@ impl ReadCache {
         let is_needed = held_bytes + PAGE_BYTES as u64 <= wanted_bytes.min(self.capacity_bytes);
         if is_needed {
             self.page_buffers.add_prefaulted();
+            self.prefaulted_bytes
+                .store(held_bytes + PAGE_BYTES as u64, Ordering::Relaxed);
         }
         is_needed
     }
@@ -281,7 +292,7 @@ impl ReadCache {
         None
     }
 
-    /// Counts a cache miss for `range`, and caches the range if this is its second recent read. The
+    /// Counts a cache miss for `range`, and caches the range if it is admitted. The
     /// concatenation of `slices` must be the range's bytes, which the caller has just read and
     /// verified.
     fn offer_range(&self, range: StripeRange, slices: &[impl AsRef<[u8]>]) {
@@ -289,9 +300,13 @@ impl ReadCache {
         increment(&self.counters.cache_misses);
         let len = (range.end - range.start) as usize;
         let has_room = table.weight() + entry_bytes(len) <= table.capacity();
-        let Some(elapsed_ticks) = self.admit(&range, has_room) else {
+        let elapsed_ticks = self.admit(&range, has_room);
+        let has_prefaulted_room = has_room
+            && self.used_bytes.load(Ordering::Relaxed) + entry_bytes(len)
+                <= self.prefaulted_bytes.load(Ordering::Relaxed);
+        if elapsed_ticks.is_none() && !(has_prefaulted_room && len >= FIRST_READ_BYTES_MIN) {
             return;
-        };
+        }
         // The `contains_key` check avoids most duplicate copies when several requests read the same
         // range at once.
         if len > PAGE_BYTES || table.contains_key(&range) {
@@ -303,7 +318,7 @@ impl ReadCache {
         table.insert(range, entry);
         // The second read counts as a hit, unless it followed the first at once, as in a scan that
         // opens every object twice.
-        if elapsed_ticks > 0 {
+        if elapsed_ticks > Some(0) {
             table.get(&range);
         }
         self.counters
@@ -344,9 +359,16 @@ impl ReadCache {
         {
             return None;
         }
+        // An entry of another size gets the memory of idle pages through the allocator.
+        let used_bytes = previous_used_bytes + charged_bytes;
+        if BufferPool::capacity_for(PAGE_BYTES, len) != PAGE_BYTES {
+            let prefaulted_bytes = self.prefaulted_bytes.load(Ordering::Relaxed);
+            self.page_buffers
+                .trim(prefaulted_bytes.saturating_sub(used_bytes) as usize);
+        }
         let mut buffer = self.page_buffers.take(len);
         self.page_buffers
-            .trim((self.capacity_bytes - previous_used_bytes - charged_bytes) as usize);
+            .trim((self.capacity_bytes - used_bytes) as usize);
         let mut block_checksums = Vec::with_capacity(len.div_ceil(CRC_BLOCK_BYTES));
         for mut slice in slices.iter().map(AsRef::as_ref) {
             // Checksum each block of the source while the copy has it in the CPU cache.
@@ -735,10 +757,11 @@ mod tests {
                 .count()
         };
         assert_eq!(prefault(3 << 20), 3);
-        read_through(&cache, 0, PAGE_BYTES);
-        read_through(&cache, 0, PAGE_BYTES);
+        let first_two_reads = |stripe, len| [(); 2].map(|()| read_through(&cache, stripe, len));
+        assert_eq!(first_two_reads(0, PAGE_BYTES), [false, true]);
         assert_eq!(cache.page_buffers.idle_bytes(), 2 << 20);
         assert_eq!(prefault(u64::MAX), 4);
+        assert_eq!(first_two_reads(100, 4 * KIB), [false, false]);
         for stripe_counter in 1..20 {
             read_through(&cache, stripe_counter, 256 * KIB);
             read_through(&cache, stripe_counter, 256 * KIB);

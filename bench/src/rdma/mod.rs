@@ -266,7 +266,7 @@ struct BenchContext<'a> {
 
 impl BenchContext<'_> {
     /// Stores the objects over HTTP, and loads them into the gateway's cache. Each object is read
-    /// twice, because the cache admits data only on its second read.
+    /// twice, because the cache may admit data only on its second read.
     async fn prepare_data_set(&self, objects: &ObjectSet, concurrency: usize) -> Result<()> {
         let transport = self
             .transports

@@ -108,7 +108,7 @@ pub(super) async fn run(config: &RangeReadConfig<'_>, gateway: &BenchGateway) ->
     let bucket_client = gateway.create_bucket_and_client().await?;
     let content = Pattern::new(1, object_size.0);
     bucket_client.put(OBJECT_KEY, content).await?;
-    // Read the object twice, because the gateway's cache admits data only on its second read.
+    // Read the object twice, because the gateway's cache may admit data only on its second read.
     for _ in 0..2 {
         bucket_client.get_compare(OBJECT_KEY, &content).await?;
     }

@@ -8,6 +8,8 @@ use tenfour_metadata_client::jobs::BackgroundTask;
 
 /// The gateway counts as idle once it has moved no data for this long.
 const IDLE_TIME: Duration = Duration::from_millis(100);
+/// A gateway that has moved less than this takes no memory in advance.
+const MOVED_BYTES_MIN: u64 = 256 << 20;
 
 impl Gateway {
     /// Prefaults as much cache memory as this gateway has exchanged with the nodes, so that a gateway
@@ -22,7 +24,10 @@ impl Gateway {
             loop {
                 let before @ (moved_bytes, _) = activity();
                 tokio::time::sleep(IDLE_TIME).await;
-                while activity() == before && state.cache.prefault_page(moved_bytes) {
+                while moved_bytes >= MOVED_BYTES_MIN
+                    && activity() == before
+                    && state.cache.prefault_page(moved_bytes)
+                {
                     tokio::task::yield_now().await;
                 }
             }
