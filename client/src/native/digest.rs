@@ -10,6 +10,13 @@ use tenfour_types::{Checksum, ChecksumKind};
 /// milliseconds on a slow CPU.
 const HASH_CHUNK_BYTES: usize = 4 << 20;
 
+/// `Digest::new` instantiates the CRC kernel in its caller. From an async function, that would be the
+/// application's crate, where a debug build makes it twenty times slower.
+#[inline(never)]
+fn new_crc(algorithm: CrcAlgorithm) -> crc_fast::Digest {
+    crc_fast::Digest::new(algorithm)
+}
+
 async fn for_each_chunk_yielding(bytes: &[u8], mut consume: impl FnMut(&[u8])) {
     for (index, chunk) in bytes.chunks(HASH_CHUNK_BYTES).enumerate() {
         if index > 0 {
@@ -33,7 +40,7 @@ impl DigestKind {
         match self {
             Self::Blake3 => blake3_digest(bytes).await,
             Self::Crc64 => {
-                let mut crc = crc_fast::Digest::new(CrcAlgorithm::Crc64Nvme);
+                let mut crc = new_crc(CrcAlgorithm::Crc64Nvme);
                 for_each_chunk_yielding(bytes, |chunk| crc.update(chunk)).await;
                 crc64_digest(crc.finalize())
             }
@@ -79,11 +86,8 @@ impl ChecksumVerifier {
             .iter()
             .filter(|checksum| checksum.parts.is_none())
             .find_map(|checksum| {
-                let crc_hasher = |algorithm| {
-                    Some(ChecksumHasher::Crc(Box::new(crc_fast::Digest::new(
-                        algorithm,
-                    ))))
-                };
+                let crc_hasher =
+                    |algorithm| Some(ChecksumHasher::Crc(Box::new(new_crc(algorithm))));
                 let hasher = match checksum.kind {
                     ChecksumKind::Crc32 => crc_hasher(CrcAlgorithm::Crc32IsoHdlc),
                     ChecksumKind::Crc32c => crc_hasher(CrcAlgorithm::Crc32Iscsi),
