@@ -371,6 +371,7 @@ fn print_health(session: &Session, health: &ClusterHealth, host_names: &HostName
 fn print_counter_tables(session: &Session, counters: &Counters) {
     let counter_value = |name: &str| counters.get(name).copied().unwrap_or(0);
     session.print("");
+    session.print("between gateways and nodes:");
     let transport_rows = ["verbs", "shm", "tcp"].map(|transport_name| {
         let transport_counter =
             |name_suffix: &str| counter_value(&format!("{transport_name}_{name_suffix}"));

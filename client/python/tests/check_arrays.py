@@ -192,6 +192,7 @@ def arguments_that_make_no_sense_are_said_to(_):
     keys = {"access_key": "a", "secret_key": "b"}
     raises(ValueError, tenfour.Client, **keys)
     assert "invalid fabric endpoint" in str(raises(ValueError, tenfour.Client, "127.0.0.1:9100", **keys))
+    assert "http='http://127.0.0.1:1'" in str(raises(ValueError, tenfour.Client, "http://127.0.0.1:1", **keys))
     raises(ValueError, tenfour.Client, http="http://127.0.0.1:1", access_key="", secret_key="")
     raises(tenfour.InvalidRequest, tenfour.Client, http="nonsense", **keys)
     raises(ValueError, tenfour.Client, http="http://127.0.0.1:1", answer_timeout=-1.0, **keys)

@@ -233,7 +233,11 @@ class CheckpointReader(_Checkpoint, dcp.StorageReader):  # type: ignore[misc, un
 
     # PyTorch passes the rank only if the parameter is named `kwargs`.
     def read_metadata(self, *args: Any, **kwargs: Any) -> dcp.Metadata:
-        metadata: dcp.Metadata = pickle.loads(self.client.in_this_process().get_object(self.bucket, self._metadata_key(kwargs.get("rank"))))
+        key = self._metadata_key(kwargs.get("rank"))
+        try:
+            metadata: dcp.Metadata = pickle.loads(self.client.in_this_process().get_object(self.bucket, key))
+        except NotFound as error:
+            raise NotFound(f"no checkpoint: failed to read {key!r} in the bucket {self.bucket!r}: {error}", error.code) from None
         if hasattr(metadata, "storage_meta"):
             metadata.storage_meta = metadata.storage_meta or dcp.metadata.StorageMeta()
             metadata.storage_meta.load_id = self._id

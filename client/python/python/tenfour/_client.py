@@ -263,6 +263,9 @@ class Client:
         }
         if not endpoints and http is None:
             raise ValueError("specify at least one endpoint (verbs:…, shm:…, tcp:…) or an HTTP address (http=…)")
+        for endpoint in endpoints:
+            if isinstance(endpoint, str) and endpoint.lower().startswith(("http://", "https://")):
+                raise ValueError(f"invalid fabric endpoint {endpoint!r}: pass an HTTP address as Client(http={endpoint!r})")
         self._native = NativeClient(
             endpoints,
             http,
