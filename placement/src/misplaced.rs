@@ -22,14 +22,17 @@ impl ClusterMap {
     /// - That lower tolerance is also below what placement groups will reach after rebalancing.
     /// - The shard's current disk still accepts shards.
     pub fn should_stay_misplaced(&self, row: &StripeRow, index: ShardIndex) -> bool {
-        if !row
-            .override_for(index)
-            .is_some_and(|disk| self.accepts_substitute_shards(disk))
-        {
+        let Some(current_disk) = row.override_for(index) else {
             return false;
-        }
-        if self.is_home_node_crowded(row, index) {
+        };
+        // A node that is only down is expected to return with the shard.
+        let keeps_shards =
+            !self.needs_rebuild(current_disk) && self.disks[&current_disk].state == DiskState::Up;
+        if keeps_shards && self.is_home_node_crowded(row, index) {
             return true;
+        }
+        if !self.accepts_substitute_shards(current_disk) {
+            return false;
         }
         let home_nodes = row
             .shards()
@@ -63,7 +66,6 @@ impl ClusterMap {
         let home_nodes = row.shards().filter_map(home_node);
         changes_node(index)
             && !has_room(index)
-            && self.redundancy(row).node_tolerance > Some(0)
             && node_tolerance(home_nodes, row.shape()) > Some(0)
             && row
                 .shards()
@@ -412,6 +414,12 @@ mod tests {
             .collect();
         assert!(map.should_stay_misplaced(&row, shard(0)));
         assert!((1..5).all(|index| !map.should_stay_misplaced(&row, shard(index))));
+        let current_node = map.node_of(home_disks[13]).unwrap();
+        for (state, should_stay) in [(NodeState::Down, true), (NodeState::Out, false)] {
+            let mut map = map.clone();
+            map.nodes.get_mut(&current_node).unwrap().state = state;
+            assert_eq!(map.should_stay_misplaced(&row, shard(0)), should_stay);
+        }
         row.overrides.pop();
         assert!(!map.should_stay_misplaced(&row, shard(0)));
     }
