@@ -23,6 +23,7 @@ use pyo3::exceptions::{PyBufferError, PyMemoryError, PyTypeError};
 use pyo3::prelude::{Bound, Py, PyAny, PyAnyMethods, PyErr, PyResult, PyTypeMethods, Python};
 use pyo3::types::{PyBytes, PyMemoryView};
 use pyo3::{ffi, intern};
+use rustix::mm::{Advice, madvise};
 use std::ops::Range;
 use std::ptr::NonNull;
 use tenfour_client::native::{Buffer, CudaMemory, Error, Frozen, HostMemory, HostRegion};
@@ -169,10 +170,28 @@ impl PythonMemory {
             _owner: AnyThreadPyRef(Some(object.clone().unbind())),
         };
         py.detach(|| {
+            memory.advise_huge_pages();
             // SAFETY: the object has `size` bytes at this address, and is not shared yet.
             unsafe { memory.start().as_ptr().write_bytes(0, size) }
         });
         Ok((object.cast_into::<PyBytes>()?.unbind(), memory))
+    }
+
+    /// Asks for huge pages, as NumPy does. Faulting in small pages costs more than the transfer.
+    fn advise_huge_pages(&self) {
+        const HUGE_PAGE_BYTES: usize = 2 << 20;
+        let offset = self.start.as_ptr().align_offset(HUGE_PAGE_BYTES);
+        let bytes = self.bytes.saturating_sub(offset) / HUGE_PAGE_BYTES * HUGE_PAGE_BYTES;
+        if bytes > 0 {
+            // SAFETY: the range lies within this memory, and the advice does not change its contents.
+            let _ = unsafe {
+                madvise(
+                    self.start.as_ptr().add(offset).cast(),
+                    bytes,
+                    Advice::LinuxHugepage,
+                )
+            };
+        }
     }
 }
 
