@@ -169,7 +169,7 @@ impl SessionContext {
             return Ok(());
         }
         let (bucket, version_selector) = VersionSelector::split_bucket_field(&request.bucket);
-        let bucket = native::buckets::parse_bucket_field(bucket).unwrap_or(bucket);
+        let bucket = native::suffixes::parse_bucket_field(bucket).unwrap_or(bucket);
         let key_suffix = if request.key.is_empty() {
             String::new()
         } else {

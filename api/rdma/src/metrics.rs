@@ -37,7 +37,7 @@ impl RequestMetricsRecorder {
         config: &Config,
     ) -> Self {
         let (bucket_name, _) = VersionSelector::split_bucket_field(&request.bucket);
-        let bucket_request_name = native::buckets::parse_bucket_field(bucket_name);
+        let bucket_request_name = native::suffixes::parse_bucket_field(bucket_name);
         let counted_bucket_name = bucket_request_name.unwrap_or(bucket_name);
         let bucket_exists =
             |name: &str| BucketName::new(name).is_ok_and(|name| config.buckets.contains_key(&name));

@@ -274,8 +274,7 @@ impl PendingClient {
         };
         let gateway_greeting = Greeting::new(rand::random())
             .with_encryption(self.encryption != WireEncryption::Never)
-            .with_crc64(self.accepts_crc64)
-            .with_request_options();
+            .with_crc64(self.accepts_crc64);
         let accept_future = incoming.accept_in_domain(
             &self.client_memory.domain,
             gateway_greeting.encode().to_vec(),
@@ -363,7 +362,7 @@ impl PendingClient {
             session_keys,
             &self.client_memory,
             self.accepts_crc64,
-            greetings.0.supports_direct_reads(),
+            greetings.0,
         )
         .await
     }

@@ -14,7 +14,7 @@
 use crate::channel::MessageSender;
 use crate::context::{FinalWrite, OccupiedSlot, RequestState, ServerState, SessionContext};
 use crate::direct::DirectSession;
-use crate::follow_up::{FollowUp, FollowUpKind};
+use crate::follow_up::{FollowUp, FollowUpKind, FollowUpSender};
 use crate::handle_table::HandleTable;
 use crate::login::{AuthenticatedClient, expired_token_error};
 use crate::memory::{ClientAllocator, ClientMemory};
@@ -27,13 +27,13 @@ use std::time::Duration;
 use tenfour_metadata_client::api::Config;
 use tenfour_ops::rejection::{Rejection, Retry, slow_down, slow_down_with_reason};
 use tenfour_rdma::{Connection, ConnectionError, OperationError, Provider, Received};
+use tenfour_types::Scaled;
 use tenfour_types::native::request::RequestOptions;
 use tenfour_types::native::{
-    self, FrameError, FrameVerifier, OUTSTANDING_REQUESTS_MAX, Operation, Request, Response,
-    SESSION_LIFETIME_MS_MAX, SHUTTING_DOWN_MESSAGE, SessionKeys, ToClient, ToGateway, TransferMode,
-    VersionSelector, Welcome, slot_body_offset,
+    self, Capabilities, FrameError, FrameVerifier, Greeting, OUTSTANDING_REQUESTS_MAX, Operation,
+    Request, Response, SESSION_LIFETIME_MS_MAX, SHUTTING_DOWN_MESSAGE, SessionKeys, ToClient,
+    ToGateway, TransferMode, VersionSelector, Welcome, slot_body_offset,
 };
-use tenfour_types::{DecodeError, Scaled};
 use thiserror::Error;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
@@ -54,8 +54,6 @@ enum SessionEndReason {
     HandlerPanicked,
     #[error("invalid frame: {0}")]
     Frame(#[from] FrameError),
-    #[error("invalid message: {0}")]
-    Decode(#[from] DecodeError),
     #[error("connection error: {0}")]
     Connection(#[from] ConnectionError),
     #[error("RDMA operation failed: {0}")]
@@ -71,6 +69,8 @@ pub(super) struct ClientSession {
     frame_verifier: FrameVerifier,
     request_tasks: JoinSet<()>,
     is_stopping: bool,
+    /// Whether the client was sent the capabilities.
+    has_capabilities: bool,
 }
 
 /// Returns the policy condition keys that all requests on a connection share.
@@ -110,7 +110,7 @@ impl ClientSession {
         session_keys: SessionKeys,
         client_memory: &ClientMemory,
         accepts_crc64: bool,
-        supports_direct_reads: bool,
+        client_greeting: &Greeting,
     ) -> Option<Self> {
         let sender = MessageSender::new(connection.clone(), session_keys.to_client);
         let has_private_pool = connection.provider() == Provider::Shm;
@@ -138,7 +138,15 @@ impl ClientSession {
             requests_max: OUTSTANDING_REQUESTS_MAX as u32,
             transport: connection.provider().to_string(),
         };
-        let direct_session = supports_direct_reads
+        let has_capabilities = client_greeting.wants_capabilities();
+        if has_capabilities {
+            sender
+                .send(&ToClient::Capabilities(Capabilities::ALL))
+                .await
+                .ok()?;
+        }
+        let direct_session = client_greeting
+            .supports_direct_reads()
             .then(|| DirectSession::new(&*server.backend, &connection))
             .flatten();
         if let Some(direct_session) = &direct_session {
@@ -172,6 +180,7 @@ impl ClientSession {
             frame_verifier,
             request_tasks: JoinSet::new(),
             is_stopping: false,
+            has_capabilities,
         })
     }
 
@@ -202,8 +211,7 @@ impl ClientSession {
             }
             end_reason @ (SessionEndReason::ProtocolViolation(_)
             | SessionEndReason::HandlerPanicked
-            | SessionEndReason::Frame(_)
-            | SessionEndReason::Decode(_)) => {
+            | SessionEndReason::Frame(_)) => {
                 tracing::warn!(
                     connection = connection_id,
                     user = self.context.requester.access_key,
@@ -277,7 +285,10 @@ impl ClientSession {
                 "trailing bytes after a message",
             ));
         }
-        match native::request::decode(message)? {
+        let Ok(decoded_message) = native::request::decode(message) else {
+            return self.reject_unsupported_request(message, None);
+        };
+        match decoded_message {
             ToGateway::Request { request, .. }
             | ToGateway::RequestWithKey { request, .. }
             | ToGateway::RequestWithOptions { request, .. }
@@ -351,11 +362,21 @@ impl ClientSession {
                 ))?;
         let (message, _) = self.frame_verifier.open(frame)?;
         let body_start = slot_body_offset(message.len());
-        let (request_id, request, options) = native::request::decode(message)?
-            .into_request()
-            .ok_or(SessionEndReason::ProtocolViolation(
-                "the client wrote a message other than a request to a request slot",
-            ))?;
+        let Ok(decoded_message) = native::request::decode(message) else {
+            let message = message.to_vec();
+            let occupied_slot = OccupiedSlot {
+                index: slot_index as u16,
+                buffer: sealed_slot.into_buffer(),
+                content_range: 0..0,
+            };
+            return self.reject_unsupported_request(&message, Some(occupied_slot));
+        };
+        let (request_id, request, options) =
+            decoded_message
+                .into_request()
+                .ok_or(SessionEndReason::ProtocolViolation(
+                    "the client wrote a message other than a request to a request slot",
+                ))?;
         let content_range = if has_inline_body(&request.operation) {
             body_start..frame.len()
         } else {
@@ -372,6 +393,51 @@ impl ClientSession {
             content_range,
         };
         self.handle_request(request_id, request, options, Some(occupied_slot))
+    }
+
+    /// Responds to a message that this gateway cannot decode, such as an operation of a newer
+    /// release. A client without capabilities sends none, and a running request cannot take one.
+    fn reject_unsupported_request(
+        &mut self,
+        message: &[u8],
+        occupied_slot: Option<OccupiedSlot>,
+    ) -> Result<(), SessionEndReason> {
+        let request_id = native::request::peek_request_id(message)
+            .filter(|_| self.has_capabilities)
+            .ok_or(SessionEndReason::ProtocolViolation("undecodable message"))?;
+        self.register_request(request_id, None)?;
+        let context = self.context.clone();
+        self.request_tasks.spawn(async move {
+            let state = RequestState::new(request_id, occupied_slot);
+            let error = Rejection::new(
+                "NotImplemented",
+                "This gateway does not support the request. It may be older than the client.",
+            );
+            context.finish_request(state, Err(error), None).await;
+        });
+        Ok(())
+    }
+
+    fn register_request(
+        &self,
+        request_id: u32,
+        follow_up_sender: Option<FollowUpSender>,
+    ) -> Result<(), SessionEndReason> {
+        let mut in_flight_requests = self.context.in_flight_requests.lock();
+        if in_flight_requests.len() >= OUTSTANDING_REQUESTS_MAX {
+            return Err(SessionEndReason::ProtocolViolation(
+                "the client has more requests in flight than the welcome message allows",
+            ));
+        }
+        match in_flight_requests.entry(request_id) {
+            Entry::Occupied(_) => {
+                return Err(SessionEndReason::ProtocolViolation(
+                    "the request id is already in use",
+                ));
+            }
+            Entry::Vacant(entry) => entry.insert(follow_up_sender),
+        };
+        Ok(())
     }
 
     fn handle_request(
@@ -400,22 +466,7 @@ impl ClientSession {
             }
             None => (None, None),
         };
-        {
-            let mut in_flight_requests = self.context.in_flight_requests.lock();
-            if in_flight_requests.len() >= OUTSTANDING_REQUESTS_MAX {
-                return Err(SessionEndReason::ProtocolViolation(
-                    "the client has more requests in flight than the welcome message allows",
-                ));
-            }
-            match in_flight_requests.entry(request_id) {
-                Entry::Occupied(_) => {
-                    return Err(SessionEndReason::ProtocolViolation(
-                        "the request id is already in use",
-                    ));
-                }
-                Entry::Vacant(entry) => entry.insert(follow_up_sender),
-            };
-        }
+        self.register_request(request_id, follow_up_sender)?;
         self.context.close_handle_if_requested(&request);
         let context = self.context.clone();
         let is_stopping = self.is_stopping;
@@ -424,7 +475,7 @@ impl ClientSession {
                 follow_ups: follow_up_receiver,
                 ..RequestState::new(request_id, occupied_slot)
             };
-            if request.bucket == native::batch::PROBE_BUCKET_NAME {
+            if request.bucket == native::suffixes::PROBE_BUCKET_NAME {
                 return context
                     .finish_request(state, Ok(Response::BatchDone), None)
                     .await;
@@ -508,7 +559,7 @@ impl SessionContext {
             expected_owner,
             operation,
         } = request;
-        if let Some(bucket_name) = native::buckets::parse_bucket_field(&bucket) {
+        if let Some(bucket_name) = native::suffixes::parse_bucket_field(&bucket) {
             let bucket_and_expected_owner = (bucket_name, expected_owner.as_deref());
             return (
                 Box::pin(self.handle_bucket_request(bucket_and_expected_owner, operation, state))

@@ -13,7 +13,7 @@ use super::{Client, Route};
 use std::sync::Arc;
 use tenfour_types::BucketName;
 use tenfour_types::native::{
-    Content, Entry, Operation, Precondition, Refusal, Response, Retry, TransferMode, buckets,
+    Content, Entry, Operation, Precondition, Refusal, Response, Retry, TransferMode, suffixes,
 };
 
 /// Returns whether `failure` means that the gateway is too old to support bucket operations over
@@ -161,7 +161,7 @@ impl Client {
         Ok(self
             .send_simple_request(
                 link,
-                object_request(&buckets::encode_bucket_field(bucket), "", operation),
+                object_request(&suffixes::encode_bucket_field(bucket), "", operation),
                 true,
             )
             .await?
@@ -193,7 +193,7 @@ impl Client {
             }));
             Some(entry_count)
         };
-        self.stream_listing_over_rdma(link, &buckets::encode_bucket_field(""), &options, on_event)
+        self.stream_listing_over_rdma(link, &suffixes::encode_bucket_field(""), &options, on_event)
             .await?;
         Ok(buckets)
     }

@@ -34,9 +34,9 @@ use tenfour_types::direct::Chunk;
 use tenfour_types::native::batch::ItemResult;
 use tenfour_types::native::login::{LoginSecrets, SigningKey, format_access_key, format_date};
 use tenfour_types::native::{
-    CustomerKey, Entry, FrameSigner, FrameVerifier, Greeting, HEADER_BYTES, Login, LoginResponse,
-    Refusal, RequestSlot, Response, ToClient, ToGateway, VersionEntry, Welcome, response,
-    slot_body_offset,
+    Capabilities, CustomerKey, Entry, FrameSigner, FrameVerifier, Greeting, HEADER_BYTES, Login,
+    LoginResponse, Refusal, RequestSlot, Response, ToClient, ToGateway, VersionEntry, Welcome,
+    response, slot_body_offset,
 };
 use tenfour_types::{Scaled, Wire as _};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
@@ -175,8 +175,9 @@ impl LinkCore {
 pub(crate) struct Link {
     pub(super) core: Arc<LinkCore>,
     pub(super) digest_kind: DigestKind,
-    pub(super) accepts_request_options: bool,
-    /// Whether the gateway supports batches. Set by the first batch call, which probes the gateway.
+    /// Empty for a gateway of release d580d240 or older.
+    pub(super) capabilities: Capabilities,
+    /// Whether the gateway supports batches. Without capabilities, the first batch call probes it.
     pub(super) supports_batches: tokio::sync::OnceCell<bool>,
     frame_signer: tokio::sync::Mutex<FrameSigner>,
     request_permits: Arc<Semaphore>,
@@ -281,6 +282,12 @@ impl Link {
         let mut frame_verifier = FrameVerifier::new(session_keys.to_client);
         let mut message =
             verify_and_decode_frame(&mut frame_verifier, &receive_message(&connection).await?)?;
+        let mut capabilities = Capabilities::default();
+        if let ToClient::Capabilities(offered) = message {
+            capabilities = offered;
+            message =
+                verify_and_decode_frame(&mut frame_verifier, &receive_message(&connection).await?)?;
+        }
         let mut node_links = None;
         if let ToClient::DirectReads(offer) = message {
             node_links =
@@ -301,6 +308,7 @@ impl Link {
             welcome,
             customer_key,
             gateway_greeting,
+            capabilities,
             node_links,
         ))
     }
@@ -312,6 +320,7 @@ impl Link {
         welcome: Welcome,
         customer_key: Option<CustomerKey>,
         gateway_greeting: Greeting,
+        capabilities: Capabilities,
         node_links: Option<Arc<NodeLinks>>,
     ) -> Arc<Self> {
         let state = LinkState {
@@ -333,7 +342,7 @@ impl Link {
             } else {
                 DigestKind::Blake3
             },
-            accepts_request_options: gateway_greeting.accepts_request_options(),
+            capabilities,
             supports_batches: tokio::sync::OnceCell::new(),
             frame_signer: tokio::sync::Mutex::new(frame_signer),
             request_permits,

@@ -20,9 +20,9 @@ use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_ops::Backend as _;
 use tenfour_rdma::{Endpoint, OperationError, Provider, Remote};
 use tenfour_types::native::{
-    Content, HEADER_BYTES, LoginResponse, OUTSTANDING_REQUESTS_MAX, Operation, Precondition,
-    REQUEST_SLOT_BYTES, Range, Read, Request, Response, ToClient, ToGateway, TransferMode,
-    crc64_digest, slot_body_offset,
+    Content, Greeting, HEADER_BYTES, LoginResponse, OUTSTANDING_REQUESTS_MAX, Operation,
+    Precondition, REQUEST_SLOT_BYTES, Range, Read, Request, Response, ToClient, ToGateway,
+    TransferMode, crc64_digest, slot_body_offset,
 };
 use tenfour_types::{BucketName, Headers, Wire as _};
 use tokio::io::AsyncReadExt as _;
@@ -1228,5 +1228,71 @@ mod verbs {
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn connections_leak_no_memory() {
         assert_no_memory_leak(&VERBS_PROVIDERS, 1000).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn requests_of_a_newer_release_get_not_implemented() {
+    let rdma_server = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
+    // Format version, message, request id, and for a `Request` bucket, key, owner and operation.
+    let unknown_message = [1, 99, 7, 0xff];
+    let unknown_operation = [1, 0, 7, 1, b'b', 1, b'k', 0, 99];
+    for provider in PROVIDERS {
+        let endpoint = rdma_server.endpoint(provider);
+        let domain = rdma_front::open_client_domain(provider);
+        let greeting = Greeting::new(rand::random()).with_capabilities();
+        let mut client = RawClient::log_in_with_greeting(domain, &endpoint, ALICE, greeting)
+            .await
+            .unwrap();
+        let mut slot = client.welcome.slots[0];
+        for message in [&unknown_message[..], &unknown_operation] {
+            for is_in_slot in [false, true] {
+                let frame = client.sign(message);
+                if is_in_slot {
+                    let source = client.copy_to_registered_buffer(&frame).await;
+                    client
+                        .connection
+                        .write(source, slot.remote, Some(slot.index.into()))
+                        .await
+                        .unwrap();
+                } else {
+                    client.connection.send(frame.into()).await.unwrap();
+                }
+                let Some(ToClient::Reply {
+                    request_id: 7,
+                    slot: renewed_slot,
+                    result: Err(error),
+                    ..
+                }) = client.receive().await
+                else {
+                    panic!("expected an error reply to request 7");
+                };
+                assert_eq!(error.code, "NotImplemented");
+                assert_eq!(renewed_slot.is_some(), is_in_slot);
+                slot = renewed_slot.unwrap_or(slot);
+            }
+        }
+        client
+            .send_request(7, photos_request("absent", head_operation()))
+            .await;
+        let reply = client.receive().await;
+        assert!(
+            matches!(&reply, Some(ToClient::Reply { result: Err(error), .. }) if error.code == "NoSuchKey"),
+            "{reply:?}"
+        );
+
+        // A running request cannot get a second reply.
+        client
+            .send_request(
+                7,
+                photos_request("k", put_operation(b"x", 1, TransferMode::Push)),
+            )
+            .await;
+        let frame = client.sign(&unknown_message);
+        client.assert_frame_causes_disconnect(frame).await;
+
+        let mut released_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
+        let frame = released_client.sign(&unknown_message);
+        released_client.assert_frame_causes_disconnect(frame).await;
     }
 }

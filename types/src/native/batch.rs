@@ -4,10 +4,6 @@
 //!
 //! The request states only the number of items. The client sends the items in further messages. The
 //! gateway returns one result per item, in the same order, and then sends its final reply.
-//!
-//! A gateway closes the connection when it receives an unknown message type, so a client must
-//! detect batch support first. To do so, the client sends a HEAD request with [`PROBE_BUCKET_NAME`]
-//! as the bucket name. A gateway without batch support responds with `InvalidBucketName`.
 
 pub use super::request::{ReadItem, WriteItem};
 pub use super::response::ItemResult;
@@ -23,8 +19,6 @@ pub const ITEM_MESSAGES_MAX: usize = 128;
 pub const ITEM_BYTES_PER_MESSAGE_MAX: usize = FRAME_BODY_BYTES_MAX - 32;
 /// Maximum total size of the objects of one `PutMany` request, bytes.
 pub const PUT_MANY_BYTES_MAX: usize = 1 << 20;
-/// The bucket name that a client sends to ask whether a gateway supports batches.
-pub const PROBE_BUCKET_NAME: &str = "?batches";
 /// The error code for a read whose data does not fit in the rest of the client's buffer.
 pub const BUFFER_TOO_SMALL: &str = "BufferTooSmall";
 
@@ -63,9 +57,9 @@ pub fn split_into_messages<T: Serialize>(items: impl IntoIterator<Item = T>) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Wire as _;
     use crate::limits::KEY_BYTES_MAX;
     use crate::native::{Range, ToGateway};
-    use crate::{BucketName, Wire as _};
 
     #[test]
     fn largest_batch_fits_in_the_allowed_messages() {
@@ -83,10 +77,5 @@ mod tests {
             };
             assert!(message.to_bytes().len() <= FRAME_BODY_BYTES_MAX);
         }
-    }
-
-    #[test]
-    fn probe_is_not_a_valid_bucket_name() {
-        assert!(BucketName::new(PROBE_BUCKET_NAME).is_err());
     }
 }

@@ -52,8 +52,8 @@ const CRC64_MARKER: [u8; 8] = *b"CRC64SUM";
 /// Prefix of the client's nonce if it supports direct reads, in which nodes write to the client
 /// without going through the gateway.
 const DIRECT_READS_MARKER: [u8; 8] = *b"DIRECTRD";
-/// Follows the first 8 bytes of the nonce of a gateway that accepts requests with options.
-const OPTIONS_MARKER: [u8; 4] = *b"OPTS";
+/// Follows the first 8 bytes of the nonce of a client that asks for the gateway's capabilities.
+const CAPABILITIES_MARKER: [u8; 4] = *b"CAPS";
 
 /// Each side's first message: 3 bytes of magic, the version and a nonce.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -99,14 +99,14 @@ impl Greeting {
         self.nonce.starts_with(&CRC64_MARKER)
     }
 
-    /// Marks a gateway's greeting as accepting [`super::ToGateway::RequestWithOptions`].
-    pub fn with_request_options(mut self) -> Self {
-        self.nonce[8..12].copy_from_slice(&OPTIONS_MARKER);
+    /// Marks a client's greeting as asking for [`super::ToClient::Capabilities`].
+    pub fn with_capabilities(mut self) -> Self {
+        self.nonce[8..12].copy_from_slice(&CAPABILITIES_MARKER);
         self
     }
 
-    pub fn accepts_request_options(&self) -> bool {
-        self.nonce[8..12] == OPTIONS_MARKER
+    pub fn wants_capabilities(&self) -> bool {
+        self.nonce[8..12] == CAPABILITIES_MARKER
     }
 
     /// Marks a client's greeting as supporting direct reads.

@@ -15,19 +15,20 @@
 
 pub mod batch;
 pub mod block_table;
-pub mod buckets;
 pub mod frame;
 pub mod handles;
 pub mod login;
 pub mod request;
 pub mod response;
-pub mod versions;
+pub mod suffixes;
 
+mod capabilities;
 mod digest;
 mod document;
 mod tests;
 mod vectors;
 
+pub use capabilities::Capabilities;
 pub use digest::{crc64_digest, extract_crc64, is_crc64_digest};
 pub use frame::{FrameError, FrameSigner, FrameVerifier, HEADER_BYTES};
 pub use handles::HandleOperation;
@@ -39,7 +40,7 @@ pub use request::{
 pub use response::{
     Entry, ObjectInfo, Refusal, RequestSlot, Response, Retry, ToClient, VersionEntry, Welcome,
 };
-pub use versions::VersionSelector;
+pub use suffixes::VersionSelector;
 
 /// The key that the RDMA transport uses for its handshake with external clients. The key is public
 /// and provides no security. Clients are authenticated by the login that follows the handshake.

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use zeroize::Zeroize as _;
 
-/// A message to a gateway.
+/// A message to a gateway. Every variant starts with a request id.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ToGateway {
     /// A request. The client sends it as an RDMA SEND, or writes it to the start of a request slot.
@@ -72,8 +72,8 @@ pub enum ToGateway {
         request_id: u32,
         grants: Vec<ChunkGrant>,
     },
-    /// A request with options. Sent only if the gateway's greeting offers them. The gateway responds
-    /// with `NotImplemented` to an option that it does not know, or that does not apply.
+    /// A request with options. Sent only if the gateway has the capability for each. The gateway
+    /// responds with `NotImplemented` to an option that it does not know, or that does not apply.
     RequestWithOptions {
         request_id: u32,
         request: Request,
@@ -174,6 +174,13 @@ pub fn decode(bytes: &[u8]) -> Result<ToGateway, DecodeError> {
     ToGateway::from_bytes(bytes)
 }
 
+/// Returns the request id of a message, even if the rest cannot be decoded.
+pub fn peek_request_id(bytes: &[u8]) -> Option<u32> {
+    let ((_version, _variant, request_id), _) =
+        postcard::take_from_bytes::<(u8, u32, u32)>(bytes).ok()?;
+    Some(request_id)
+}
+
 /// An S3 request.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Request {
@@ -199,7 +206,7 @@ impl Request {
             | Operation::Put { .. }
             | Operation::CreateUpload { .. }
             | Operation::UploadPart { .. } => {
-                super::buckets::parse_bucket_field(&self.bucket).is_none()
+                super::suffixes::parse_bucket_field(&self.bucket).is_none()
             }
             Operation::Delete { .. }
             | Operation::List { .. }

@@ -10,7 +10,7 @@ use std::fmt;
 /// A message to a client.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ToClient {
-    /// The first message after the login.
+    /// Starts the session. Only `Capabilities` and `DirectReads` precede it.
     Welcome(Welcome),
     /// Grants gateway memory for the next chunk of a PUT's body. Chunks are numbered from 0 and
     /// filled in order. The client writes into `remote` until that buffer is full or the body ends.
@@ -80,6 +80,9 @@ pub enum ToClient {
         offset: u64,
         digests: Vec<[u8; 32]>,
     },
+    /// The first message after the login, if the client's greeting asked for it. On such a
+    /// connection, a request that the gateway cannot decode gets `NotImplemented`.
+    Capabilities(super::Capabilities),
 }
 
 impl Wire for ToClient {

@@ -18,8 +18,8 @@ use super::objects::object_request;
 use super::results::Served;
 use std::sync::{Arc, OnceLock};
 use tenfour_rdma::Frozen;
-use tenfour_types::native::batch::PROBE_BUCKET_NAME;
-use tenfour_types::native::{ObjectInfo, Operation, Range, Read, Response};
+use tenfour_types::native::suffixes::PROBE_BUCKET_NAME;
+use tenfour_types::native::{Capabilities, ObjectInfo, Operation, Range, Read, Response};
 
 pub use tenfour_types::native::batch::{BATCH_ITEMS_MAX, BUFFER_TOO_SMALL};
 
@@ -126,9 +126,12 @@ fn check_item_count(item_count: usize) -> Result<(), Error> {
 }
 
 impl Client {
-    /// Returns whether the gateway on this connection supports batches. The first call probes the
-    /// gateway, and the result is cached with the connection.
+    /// Returns whether the gateway on this connection supports batches. A gateway of an older release
+    /// is probed once per connection.
     pub(super) async fn supports_batches(&self, link: &Arc<Link>) -> Result<bool, AttemptFailure> {
+        if link.capabilities.contains(Capabilities::BATCHES) {
+            return Ok(true);
+        }
         let probe = || async {
             let request = object_request(PROBE_BUCKET_NAME, "", Operation::Head(Read::default()));
             match self.send_simple_request(link, request, false).await {

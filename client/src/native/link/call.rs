@@ -14,7 +14,7 @@ use std::time::Duration;
 use tenfour_rdma::{Buffer, Frozen, Grant, OperationError, Remote};
 use tenfour_types::Scaled;
 use tenfour_types::native::request::RequestOptions;
-use tenfour_types::native::{Request, ToGateway};
+use tenfour_types::native::{Capabilities, Request, ToGateway};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
@@ -56,7 +56,7 @@ impl Call {
         flags: u64,
     ) -> ToGateway {
         let flags = flags & RequestOptions::flags_for(&request.operation);
-        if flags == 0 || !self.link.accepts_request_options {
+        if flags == 0 || !self.link.capabilities.contains(Capabilities::FAST_ETAG) {
             return self.build_message(request);
         }
         let customer_key = self

@@ -14,6 +14,7 @@ use tenfour_types::native::{CustomerKey, Greeting};
 pub(super) fn build_greeting(nonce: [u8; 32], config: &ClientConfig) -> Greeting {
     Greeting::new(nonce)
         .with_direct_reads()
+        .with_capabilities()
         .with_encryption(config.encryption != WireEncryption::Never)
 }
 

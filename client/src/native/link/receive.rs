@@ -51,7 +51,7 @@ async fn receive_until_error(core: &LinkCore, frame_verifier: &mut FrameVerifier
             Err(error) => return error,
         };
         match message {
-            ToClient::Welcome(_) | ToClient::DirectReads(_) => {
+            ToClient::Welcome(_) | ToClient::DirectReads(_) | ToClient::Capabilities(_) => {
                 return Error::Untrusted("it sent a second welcome message");
             }
             ToClient::Closing(rejection) => return Error::Refused(rejection),

@@ -87,6 +87,7 @@ impl MockGatewayFixture {
             welcome,
             None,
             Greeting::new([0; 32]),
+            Capabilities::default(),
             None,
         );
         if config.endpoints.is_empty() {

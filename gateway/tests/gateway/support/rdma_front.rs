@@ -14,8 +14,8 @@ use tenfour_rdma::{
 };
 use tenfour_types::native::login::{LoginSecrets, SigningKey, format_date, transport_code};
 use tenfour_types::native::{
-    FrameSigner, FrameVerifier, Greeting, Login, LoginResponse, PUBLIC_HANDSHAKE_KEY, Refusal,
-    Request, ToClient, ToGateway, Welcome,
+    Capabilities, FrameSigner, FrameVerifier, Greeting, Login, LoginResponse, PUBLIC_HANDSHAKE_KEY,
+    Refusal, Request, ToClient, ToGateway, Welcome,
 };
 use tenfour_types::{TimeScale, Wire as _};
 use tokio::sync::oneshot;
@@ -201,9 +201,16 @@ pub async fn connect_unauthenticated(
     domain: &Domain,
     endpoint: &Endpoint,
 ) -> (Connection, Greeting, Greeting) {
+    connect_with_greeting(domain, endpoint, Greeting::new(rand::random())).await
+}
+
+async fn connect_with_greeting(
+    domain: &Domain,
+    endpoint: &Endpoint,
+    client_greeting: Greeting,
+) -> (Connection, Greeting, Greeting) {
     let start_time = Instant::now();
     loop {
-        let client_greeting = Greeting::new(rand::random());
         let options = ConnectOptions {
             private_data: client_greeting.encode().to_vec(),
             ..ConnectOptions::default()
@@ -273,8 +280,18 @@ impl RawClient {
         endpoint: &Endpoint,
         credentials: (&str, &str),
     ) -> Result<Self, Refusal> {
+        let greeting = Greeting::new(rand::random());
+        Self::log_in_with_greeting(domain, endpoint, credentials, greeting).await
+    }
+
+    pub async fn log_in_with_greeting(
+        domain: Domain,
+        endpoint: &Endpoint,
+        credentials: (&str, &str),
+        greeting: Greeting,
+    ) -> Result<Self, Refusal> {
         let (connection, client_greeting, server_greeting) =
-            connect_unauthenticated(&domain, endpoint).await;
+            connect_with_greeting(&domain, endpoint, greeting).await;
         let date = current_utc_date();
         let secrets = derive_login_secrets(
             &connection,
@@ -307,6 +324,10 @@ impl RawClient {
             frame_verifier,
             welcome,
         };
+        if greeting.wants_capabilities() {
+            let expected = ToClient::Capabilities(Capabilities::ALL);
+            assert_eq!(client.receive().await, Some(expected));
+        }
         match client.receive().await {
             Some(ToClient::Welcome(welcome)) => client.welcome = welcome,
             other => panic!("expected a Welcome message after the login, got {other:?}"),
@@ -316,10 +337,14 @@ impl RawClient {
 
     /// Builds the frame that carries `message`, and advances the sequence number.
     pub fn build_frame(&mut self, message: &ToGateway) -> Vec<u8> {
-        let message_bytes = message.to_bytes();
-        let header = self.frame_signer.header(&message_bytes).unwrap();
+        self.sign(&message.to_bytes())
+    }
+
+    /// Like `build_frame`, for any bytes.
+    pub fn sign(&mut self, message_bytes: &[u8]) -> Vec<u8> {
+        let header = self.frame_signer.header(message_bytes).unwrap();
         self.frame_signer.advance_sequence();
-        [&header[..], &message_bytes].concat()
+        [&header[..], message_bytes].concat()
     }
 
     pub async fn send(&mut self, message: &ToGateway) {

@@ -1,10 +1,15 @@
-//! Version selectors in the native RDMA protocol. A request selects an object version by appending
-//! a suffix, in URL query syntax, to its bucket name. Examples are `photos?versions` and
-//! `photos?versionId=…`.
+//! **Released spellings; add none.** Gateways without [capabilities](super::Capabilities) close the
+//! connection on an unknown message. So releases up to d580d240 added operations as suffixes of the
+//! bucket name, such as `photos?versions`. Such a name is invalid, and a gateway that does not know
+//! the suffix responds with `InvalidBucketName`.
 //!
-//! A name with a selector is not a valid bucket name, so a gateway without versioning support
-//! responds with `InvalidBucketName` and keeps the connection open.
+//! A new operation is a variant of [`Operation`](super::Operation), with a capability.
 
+/// A `Head` of this bucket asks a gateway without capabilities whether it supports batches.
+pub const PROBE_BUCKET_NAME: &str = "?batches";
+/// Makes an empty `Put` create the bucket, and a `Delete` delete it. Alone, it makes a `List` list
+/// the user's buckets.
+const BUCKET_REQUEST_SUFFIX: &str = "?bucket";
 const VERSIONS_QUERY: &str = "versions";
 const VERSION_ID_QUERY: &str = "versionId";
 const OPEN_QUERY: &str = "open";
@@ -63,9 +68,21 @@ impl<'a> VersionSelector<'a> {
     }
 }
 
+/// Returns the value of the bucket field for a bucket-level request. An empty `bucket` addresses
+/// all buckets.
+pub fn encode_bucket_field(bucket: &str) -> String {
+    format!("{bucket}{BUCKET_REQUEST_SUFFIX}")
+}
+
+/// Returns the bucket name, or `None` if `bucket_field` does not mark a bucket-level request.
+pub fn parse_bucket_field(bucket_field: &str) -> Option<&str> {
+    bucket_field.strip_suffix(BUCKET_REQUEST_SUFFIX)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::BucketName;
 
     #[test]
     fn selector_round_trips() {
@@ -87,5 +104,16 @@ mod tests {
             VersionSelector::split_bucket_field("photos?versioning"),
             ("photos?versioning", VersionSelector::None)
         );
+    }
+
+    #[test]
+    fn suffixed_bucket_name_is_invalid() {
+        assert!(BucketName::new(PROBE_BUCKET_NAME).is_err());
+        assert_eq!(encode_bucket_field("photos"), "photos?bucket");
+        for name in ["photos", ""] {
+            assert_eq!(parse_bucket_field(&encode_bucket_field(name)), Some(name));
+            assert!(BucketName::new(&encode_bucket_field(name)).is_err());
+            assert_eq!(parse_bucket_field(name), None);
+        }
     }
 }

@@ -1,0 +1,20 @@
+//! What a gateway supports. A client asks for the list in its [greeting](super::Greeting).
+
+use serde::{Deserialize, Serialize};
+
+/// A set of optional features. A client ignores those that it does not know.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Capabilities(u64);
+
+impl Capabilities {
+    /// `GetMany` and `PutMany`.
+    pub const BATCHES: Self = Self(1);
+    /// [`RequestWithOptions`](super::ToGateway::RequestWithOptions), with the fast ETag.
+    pub const FAST_ETAG: Self = Self(1 << 1);
+    /// Everything that this build's gateway supports.
+    pub const ALL: Self = Self(Self::BATCHES.0 | Self::FAST_ETAG.0);
+
+    pub fn contains(self, other: Self) -> bool {
+        self.0 & other.0 == other.0
+    }
+}
