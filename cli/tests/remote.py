@@ -113,11 +113,15 @@ def one_host(network: Network) -> None:
         return {disk["id"]: disk["state"] for disk in machine.json("admin disk list")}
 
     # A disk is replaced without an edit of the file.
+    def wipe() -> None:
+        for entry in (machine.root / disks[1]).iterdir():
+            shutil.rmtree(entry) if entry.is_dir() else entry.unlink(missing_ok=True)
+
     machine.kill("gateway")
-    for entry in (machine.root / disks[1]).iterdir():
-        shutil.rmtree(entry) if entry.is_dir() else entry.unlink()
+    wipe()
     wait_for("the disk to be lost", lambda: states()[1002] == "lost")
     machine.kill("node")
+    wipe()  # The node may have written a file before it noticed the loss, and a new disk is empty.
     machine.start("node")
     machine.start("gateway")
     wait_for("the new disk", lambda: 1005 in states())

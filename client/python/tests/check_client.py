@@ -862,8 +862,10 @@ def uploads(world, key):
 
 def parts(world, key):
     """Of an upload that runs."""
-    running = uploads(world, key)
-    listed = [world.s3.list_parts(Bucket=BUCKET, Key=key, UploadId=upload["UploadId"]) for upload in running]
+    try:
+        listed = [world.s3.list_parts(Bucket=BUCKET, Key=key, UploadId=upload["UploadId"]) for upload in uploads(world, key)]
+    except world.s3.exceptions.NoSuchUpload:  # It was completed between the two requests.
+        return []
     return [part for page in listed for part in page.get("Parts", [])]
 
 
