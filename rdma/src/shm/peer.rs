@@ -102,6 +102,9 @@ impl PeerMapping {
                 buffer.len(),
             );
         };
+        if self.bytes <= RESIDENT_BYTES_MAX {
+            return true;
+        }
         let mut resident_block_indexes = self.resident_block_indexes.lock();
         resident_block_indexes.extend(
             offset / FAULT_AROUND_BYTES..(offset + buffer.len()).div_ceil(FAULT_AROUND_BYTES),
