@@ -10,9 +10,6 @@
 //! encrypted before they enter stripe memory ([`encrypted`]), so parity, nodes and repair see only
 //! ciphertext.
 //!
-//! A *stripe row* is the metadata record of a stripe. An object's *manifest* lists its *extents*,
-//! which are byte ranges in stripes.
-//!
 //! Invariant: a PUT is acknowledged only after all shards of every stripe are durable
 //! ([`DurableStripe`]) and the commit has succeeded.
 

@@ -1,6 +1,5 @@
-//! Gradual rebalancing after planned changes to the cluster, such as adding or draining disks. A
-//! *slot* assigns one shard index of a placement group to a disk. Slots move a few at a time, so
-//! that copying their shards never floods the cluster.
+//! Gradual rebalancing after planned changes to the cluster, such as adding or draining disks.
+//! Slots move a few at a time, so that copying their shards never floods the cluster.
 //!
 //! Only the slots of lost disks are reassigned immediately ([`crate::reassign_lost_slots`]). New
 //! disks, draining disks, and changes of weight or rack are handled gradually. [`rebalance`]

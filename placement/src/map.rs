@@ -1,8 +1,5 @@
 //! The cluster map: nodes, disks and placement groups, versioned by an epoch.
 //!
-//! A placement group has 14 *slots*. Slot *i* names the disk that stores shard *i* of each of the
-//! group's stripes.
-//!
 //! The map is a plain value; the metadata service changes and distributes it. A decoded map may
 //! reference disks or nodes that it does not contain. Such disks and nodes count as unusable, and
 //! never cause a panic.

@@ -1,8 +1,7 @@
 //! Decides which misplaced shards may stay where they are, and which should move.
 //!
-//! A placement group has one *slot* per shard index, and the slot names that shard's *home disk*. A
-//! shard on any other disk is *misplaced*. The stripe's metadata (its row) records that other disk
-//! as an *override*. A stripe's *tolerance* is the number of node losses that it survives.
+//! A shard that is not on its home disk is *misplaced*. A stripe's *tolerance* is the number of
+//! node losses that it survives.
 //!
 //! A misplaced shard moves back to its home disk as soon as that disk has space. Until then, many
 //! shards of one stripe may be concentrated on a few nodes, where they can be lost together.

@@ -1,6 +1,5 @@
 //! Plans the placement table, and updates it when disks are added or removed. The table has one
-//! *row* per placement group. A row has 14 *slots*, and each slot names the disk for one shard
-//! index.
+//! *row* of slots per placement group.
 //!
 //! An initial plan and an update use the same steps. In an initial plan all slots are vacant. In an
 //! update, only the slots of removed disks are vacant.

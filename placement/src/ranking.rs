@@ -1,6 +1,5 @@
 //! Ranks disks by load, so that filling a row of the placement table does not scan all disks for
-//! each slot. A *row* is one placement group, and a *slot* is the disk assignment of one of its
-//! shards. A disk is *open* if it may get new slots.
+//! each slot. A disk is *open* if it may get new slots.
 //!
 //! Invariant: [`DiskRanking::next`] returns either `None` or the disk that a full scan of the open
 //! disks would choose. A full scan chooses the least crowded disk, whose node and rack hold the

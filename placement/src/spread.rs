@@ -1,5 +1,5 @@
-//! Measures how widely a placement group is spread, by counting its shards per disk, node and rack.
-//! A placement group is also called a *row*, and its disk assignment for one shard is a *slot*.
+//! Measures how widely a placement group (a row) is spread, by counting its shards per disk, node
+//! and rack.
 //!
 //! The spread is most even when the sum of the squared shard counts is smallest. There is one such
 //! sum for nodes, one for racks and one for disks, and they are compared in that order.

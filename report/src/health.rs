@@ -1,8 +1,7 @@
 //! Derives health from the cluster map: which nodes and disks are in service, and how many more
 //! failures the cluster can tolerate.
 //!
-//! A placement group assigns each shard of its stripes to a disk. A stripe's *shape* is its number
-//! of data shards. A wider shape has more data shards.
+//! A wider shape has more data shards.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

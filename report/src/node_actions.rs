@@ -5,9 +5,6 @@
 //!
 //! An action is rejected if it would reduce redundancy, overfill nodes or lose objects. The
 //! operator can force such an action with an [`OverrideFlag`].
-//!
-//! Data moves in units of *slots*. A placement group has one slot per shard index, and each slot is
-//! assigned to a disk.
 
 use crate::ReportError;
 use crate::health::planned_node_tolerance;

@@ -1,7 +1,4 @@
 //! Progress of rebalancing after nodes are added, drained or replaced.
-//!
-//! Data moves in units of *slots*. A placement group has one slot per shard index, and each slot is
-//! assigned to a disk.
 
 use crate::ReportError;
 use crate::stripes::fetch_stored_bytes;

@@ -1,9 +1,6 @@
 //! Protocol-independent types that the front ends (HTTP and RDMA) exchange with the gateway's `put`
 //! and `get` pipelines.
 //!
-//! In a *direct read*, the storage nodes write an object's data straight into the client's memory,
-//! bypassing the gateway.
-//!
 //! An *import* copies a bucket from another S3 store (the *import source*) while the bucket is in
 //! use.
 

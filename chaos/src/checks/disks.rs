@@ -280,7 +280,7 @@ fn parse_segment_records(
         .into_iter()
         .filter_map(|offset| SegmentHeader::from_bytes(segment_contents.get(offset..)?));
     let headers_of_this_disk =
-        segment_headers.filter(|header| header.disk_generation == superblock.disk_generation);
+        segment_headers.filter(|header| header.format_id == superblock.format_id);
     let Some(segment_header) = headers_of_this_disk.max_by_key(|header| header.order) else {
         return;
     };

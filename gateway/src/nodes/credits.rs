@@ -1,5 +1,4 @@
-//! Tracks which staging slots are free. A *staging slot* is a buffer on a storage node that
-//! receives one shard. A *credit* is the right to write to a slot once.
+//! Tracks which staging slots are free. A *credit* is the right to write to one of them once.
 //!
 //! A request takes all its credits at once, or waits without holding any
 //! ([`CreditPool::acquire_all`]), so requests cannot deadlock. A granted credit must be used
@@ -7,6 +6,8 @@
 //!
 //! Invariant: a slot is always in one of three states: free, held by one `Credit`, or waiting for
 //! the node to respond to a write. The credits of a closed connection are discarded.
+//!
+//! `docs/ARCHITECTURE.md` defines the terms.
 
 use super::dormancy::Dormancy;
 use super::link::{Link, StoreResponse};

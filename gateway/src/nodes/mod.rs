@@ -6,12 +6,13 @@
 //!
 //! - A *store* is a shard write, and a *fetch* is a shard read.
 //! - A node or disk is *late* if its responses are overdue.
-//! - A *staging slot* is a buffer on a node that receives one shard. A *credit* is the right to
-//!   write to one.
+//! - A *credit* is the right to write to a staging slot.
 //! - A *dormant* node is connected only on demand. Unused nodes are dormant in a large cluster.
 //!
 //! This view is independent of the cluster map. The gateway treats a node as unavailable if it is
 //! neither connected nor dormant, even if the map shows it as up.
+//!
+//! `docs/ARCHITECTURE.md` defines the terms.
 
 mod credits;
 mod dormancy;

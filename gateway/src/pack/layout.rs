@@ -1,8 +1,7 @@
 //! Computes the positions of small objects in a shared stripe, as a pure function of their lengths.
 //!
 //! In a *shard-aligned* layout, each object lies within one shard, so a GET reads from one node. In
-//! a *contiguous* layout, the objects follow each other without padding. A stripe's *shape* is its
-//! number of data shards.
+//! a *contiguous* layout, the objects follow each other without padding.
 
 use std::ops::{Range, RangeInclusive};
 use tenfour_encryption::stored_bytes;

@@ -1,9 +1,7 @@
 //! Compares the restored stripe table with the shards on the data disks. Both are read in stripe id
 //! order and merged, so memory use is bounded.
 //!
-//! The cluster map assigns each shard a *home disk*. A stripe's row can have *overrides*, which
-//! record shards that are stored elsewhere. If a shard is not where the restored metadata expects
-//! it, the row's overrides are corrected.
+//! If a shard is not where the restored metadata expects it, the row's overrides are corrected.
 //!
 //! Stripes that are on the disks but have no row are counted and reported, but never modified.
 

@@ -1,8 +1,5 @@
 //! Row types of the metadata tables, and their encoding. A row is one format version byte followed
 //! by the postcard encoding of its value.
-//!
-//! A *manifest* describes an object version: its size, its ETag and where its data is stored. An
-//! *extent* is the part of that data that lies in one stripe.
 
 use super::keys;
 use crate::table::{RowVisitor, ScanControl, Space, Table, TableError, TableMut};

@@ -2,9 +2,6 @@
 //! and the cluster map. Terms:
 //!
 //! - A *copy* is one shard as stored on one disk.
-//! - A *slot* is one shard position of a placement group. The map assigns each slot to a disk.
-//! - A *placement override* is an entry in a stripe's row. It records that a shard is not on its
-//!   slot's disk, and names the disk that holds it.
 //!
 //! Invariant: the decision to tombstone a copy always uses a cluster map that was fetched after the
 //! stripe rows. The map may therefore be newer than a row. This is safe for two reasons:
@@ -13,6 +10,8 @@
 //!   metadata group has committed it.
 //! - A row that was written under an older map records each shard's actual disk as a placement
 //!   override.
+//!
+//! `docs/ARCHITECTURE.md` defines the terms.
 
 use super::{GcError, GcWorker};
 use crate::store::StoredCopy;

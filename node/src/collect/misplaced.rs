@@ -1,8 +1,6 @@
 //! Speeds up garbage collection by skipping the shards that are on their home disk. Terms:
 //!
 //! - A *copy* is one shard as stored on one disk.
-//! - A *slot* is one shard position of a placement group.
-//! - A shard's *home disk* is the disk to which the cluster map assigns its slot.
 //!
 //! Nearly all copies are on their home disk. To recognise them, one metadata query lists the
 //! stripes in the disk's placement groups. That query covers thousands of copies. Only the

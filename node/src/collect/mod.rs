@@ -1,8 +1,6 @@
 //! Garbage collection: tombstones the shards on this node's disks that are no longer needed. Terms:
 //!
 //! - A *copy* is one shard as stored on one disk.
-//! - A *slot* is one shard position of a placement group.
-//! - A shard's *home disk* is the disk to which the cluster map assigns its slot.
 //! - A *sweep* scans all copies on one disk, and a *round* sweeps all disks.
 //!
 //! **What is garbage.** There are two kinds:
@@ -31,6 +29,8 @@
 //! a restart.
 //!
 //! [`StripeState`]: tenfour_metadata_client::api::index::StripeState
+//!
+//! `docs/ARCHITECTURE.md` defines the terms.
 
 mod classify;
 mod misplaced;

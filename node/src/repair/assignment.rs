@@ -1,11 +1,9 @@
 //! Determines from a cluster map which shards of a stripe belong on this node's disks. Terms:
 //!
-//! - Each stripe belongs to a placement group, which has one *slot* per shard index.
-//! - The map assigns each slot to a disk, which is the *home disk* of the slot's shards.
 //! - After a reassignment, the slot is *moving* until repair has brought all its shards to the new
 //!   disk. Until then, the slot's previous disks are its *sources*.
-//! - A shard that is not on its home disk has a *placement override*, an entry in its stripe's
-//!   metadata row that names the disk that holds the shard.
+//!
+//! `docs/ARCHITECTURE.md` defines the terms.
 
 use super::postponed::FailedShards;
 use crate::stripe_table::{ScanFallback, StripeRowScan};

@@ -1,10 +1,8 @@
 //! Repair: ensures that every shard that belongs on this node is present here.
 //!
-//! **Division of work.** Each stripe belongs to a placement group, which has one *slot* per shard
-//! index. The cluster map assigns each slot to a disk, which is the *home disk* of the slot's
-//! shards. The node with that disk repairs those shards. No two nodes repair the same shard, so no
-//! coordinator is needed. When a disk is lost, its slots move to other disks, whose nodes rebuild
-//! the shards in parallel.
+//! **Division of work.** The node with a shard's home disk repairs that shard. No two nodes repair
+//! the same shard, so no coordinator is needed. When a disk is lost, its slots move to other disks,
+//! whose nodes rebuild the shards in parallel.
 //!
 //! A *round* is one pass over the shards that belong on this node. It looks for three kinds of
 //! shards:
@@ -38,6 +36,8 @@
 //!
 //! Repair deletes nothing. It also does not search for damage, which is left to readers and
 //! `scrub`.
+//!
+//! `docs/ARCHITECTURE.md` defines the terms.
 
 mod assignment;
 mod concurrency;

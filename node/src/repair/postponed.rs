@@ -2,8 +2,7 @@
 //! this node's shards.
 //!
 //! A retry is expensive and usually fails again. For example, it may read nine shards of a stripe
-//! only to find that no tenth is available. It may also reread all shards of a *slot*, which is one
-//! shard position of a placement group.
+//! only to find that no tenth is available. It may also reread all shards of a slot.
 //!
 //! All postponed shards are retried when the cluster map changes or a full local disk has space
 //! again. Otherwise they are retried with exponential backoff.
@@ -13,6 +12,8 @@
 //!
 //! Invariant: if a slot is moving to this node and has postponed shards, its move is never reported
 //! as complete.
+//!
+//! `docs/ARCHITECTURE.md` defines the terms.
 
 use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashSet};

@@ -1,10 +1,6 @@
 //! Repairs one stripe, by copying each missing shard from another disk or by reconstructing it from
 //! ten other shards. Terms:
 //!
-//! - A shard's *home disk* is the disk that the cluster map assigns to it. This node repairs a
-//!   shard if the home disk is local and has no intact copy.
-//! - A *placement override* in the stripe's metadata row says that a shard is not on its home disk,
-//!   and names the disk that holds it.
 //! - A *record* is a shard's header and payload, as they are written to disk.
 //! - A *helper* is another node that reconstructs a shard on behalf of this node.
 //!

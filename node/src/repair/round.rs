@@ -1,8 +1,7 @@
 //! A repair round. It scans the stripe table for shards that one version of the cluster map assigns
 //! to this node, and repairs those that are missing.
 //!
-//! A *slot* is one shard position of a placement group. When the map assigns a slot to a new disk,
-//! the slot's shards must move there.
+//! When the map assigns a slot to a new disk, the slot's shards must move there.
 //!
 //! Invariant: a move is reported as complete only if both of these hold:
 //!
@@ -12,6 +11,8 @@
 //!
 //! A stripe that is committed after the scan started needs no move. It was written with the changed
 //! map, so its shard is already on the new disk.
+//!
+//! `docs/ARCHITECTURE.md` defines the terms.
 
 mod complete;
 

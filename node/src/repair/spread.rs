@@ -1,6 +1,5 @@
 //! Restores fault tolerance when misplaced shards cannot return to their home disks, because those
-//! disks are full. A shard's *home disk* is the one that the cluster map assigns to it. The shard
-//! is *misplaced* if it is stored on any other disk.
+//! disks are full.
 //!
 //! If one node holds too many shards of a stripe, some are moved to other nodes with free space.
 //! This is called *spreading*. The least redundant stripes are spread first.

@@ -4,9 +4,7 @@
 //! Stripes are repaired in order of their *urgency rank*. The lower the rank, the fewer further
 //! node losses the stripe can survive.
 //!
-//! A shard's *home disk* is the one that the cluster map assigns to it. If the shard is stored
-//! elsewhere, its stripe's metadata row has an *override* that says where. Once the shard is back
-//! home, the override is cleared.
+//! Once a shard is back on its home disk, its override is cleared.
 
 use super::assignment::{RepairAssignment, ShardToRepair};
 use super::concurrency::ConcurrencyLimit;

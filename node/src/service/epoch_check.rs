@@ -1,5 +1,4 @@
-//! Rejects requests that were made with an outdated cluster map. The map's version is its *epoch*.
-//! The map assigns each *slot* (one shard index of a placement group) to a disk.
+//! Rejects requests that were made with an outdated cluster map.
 //!
 //! The check is not needed to protect data. Shards are looked up by id and digest. If a stripe was
 //! written with an old map, the metadata service records the disks that were actually used.
@@ -24,6 +23,8 @@
 //! A disk serves no requests if the disk or its node is marked out. A poisoned disk is one that had
 //! a fatal error. It accepts no writes. It still serves reads, because it may hold the last copy of
 //! a shard, and checksums catch corruption.
+//!
+//! `docs/ARCHITECTURE.md` defines the terms.
 
 use parking_lot::RwLock;
 use std::collections::HashMap;

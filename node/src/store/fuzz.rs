@@ -178,7 +178,7 @@ fn scan_and_check(segment_contents: &[u8], verify_payloads: bool) -> Vec<Scanned
         generation_id: SEGMENT_GENERATION_ID,
         order: 1,
         min_sequence: 3,
-        disk_generation: 9,
+        format_id: 9,
         segment_bytes,
         number: 5,
     };
@@ -415,7 +415,7 @@ mod tests {
             cluster_id: ClusterId([9; 16]),
             disk_id: DiskId(disk_id),
             node_id: NodeId(3),
-            disk_generation: 0xfeed,
+            format_id: 0xfeed,
             segment_bytes: 64 << 20,
         };
         let seeds = [
@@ -430,7 +430,7 @@ mod tests {
             generation_id: SEGMENT_GENERATION_ID,
             order: 4,
             min_sequence: 1 << 20,
-            disk_generation: 9,
+            format_id: 9,
             segment_bytes: 64 << 20,
             number: 5,
         }
@@ -460,7 +460,7 @@ mod tests {
         };
         let encode_checkpoint_marker = |checkpointed_generation_limit, gap| {
             CheckpointMarker {
-                disk_generation: 9,
+                format_id: 9,
                 position,
                 checkpointed_generation_limit,
                 gap,

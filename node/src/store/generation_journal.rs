@@ -45,13 +45,10 @@ pub(super) struct GenerationJournal<F> {
 impl<F> GenerationJournal<F> {
     /// Reads the journal. Returns `None` if it is missing, damaged, or belongs to another disk.
     ///
-    /// Despite its name, `disk_generation` is unrelated to segment generations. It is the random id
+    /// Despite its name, `format_id` is unrelated to segment generations. It is the random id
     /// in the disk's superblock.
-    pub(super) fn read<D: Disk<File = F>>(
-        disk: &D,
-        disk_generation: u64,
-    ) -> io::Result<Option<Self>> {
-        match try_read_journal(disk, disk_generation) {
+    pub(super) fn read<D: Disk<File = F>>(disk: &D, format_id: u64) -> io::Result<Option<Self>> {
+        match try_read_journal(disk, format_id) {
             Err(error) if is_out_of_descriptors(&error) => Err(error),
             result => Ok(result.unwrap_or(None)),
         }
@@ -65,7 +62,7 @@ impl<F> GenerationJournal<F> {
         engine: &mut D::IoEngine,
         newest_header: &SegmentHeader,
     ) -> io::Result<Self> {
-        let existing_journal = Self::read(disk, newest_header.disk_generation)?;
+        let existing_journal = Self::read(disk, newest_header.format_id)?;
         if let Some(journal) = existing_journal
             .filter(|journal| journal.header_for_order(newest_header.order) == Some(newest_header))
         {
@@ -174,7 +171,7 @@ fn remove_journal<D: Disk>(disk: &D) -> io::Result<()> {
 
 fn try_read_journal<D: Disk>(
     disk: &D,
-    disk_generation: u64,
+    format_id: u64,
 ) -> io::Result<Option<GenerationJournal<D::File>>> {
     let file = disk.open(FILE_NAME)?;
     let mut engine = disk.new_engine()?;
@@ -194,7 +191,7 @@ fn try_read_journal<D: Disk>(
         let valid_entries = ring_copies.iter().flatten().filter_map(|ring_copy| {
             let entry_bytes = ring_copy.get(entry_offset..entry_offset + HEADER_BYTES)?;
             let header = SegmentHeader::from_bytes(entry_bytes)
-                .filter(|header| header.disk_generation == disk_generation);
+                .filter(|header| header.format_id == format_id);
             (header.is_some() || entry_bytes.iter().all(|byte| *byte == 0)).then_some(header)
         });
         // If the two copies differ, a write was interrupted, so take the newer entry.
@@ -212,7 +209,7 @@ mod tests {
     use super::*;
     use crate::disk::{Faults, FaultyDisk};
 
-    const DISK_GENERATION: u64 = 77;
+    const FORMAT_ID: u64 = 77;
 
     fn test_header(order: u64) -> SegmentHeader {
         let segment_number = (order % 10) as u32;
@@ -220,14 +217,14 @@ mod tests {
             generation_id: order << 7,
             order,
             min_sequence: 0,
-            disk_generation: DISK_GENERATION,
+            format_id: FORMAT_ID,
             segment_bytes: 8 << 20,
             number: segment_number,
         }
     }
 
     fn segments_since(disk: &FaultyDisk, next_order: u64) -> Option<Vec<u32>> {
-        let journal = GenerationJournal::read(disk, DISK_GENERATION).unwrap()?;
+        let journal = GenerationJournal::read(disk, FORMAT_ID).unwrap()?;
         Some(journal.segments_since(next_order)?.into_iter().collect())
     }
 
@@ -336,7 +333,7 @@ mod tests {
         assert_eq!(segments_since(&disk, 6), None);
         disk.set_faults(Faults::default());
         assert!(
-            GenerationJournal::read(&disk, DISK_GENERATION + 1)
+            GenerationJournal::read(&disk, FORMAT_ID + 1)
                 .unwrap()
                 .is_none(),
             "another disk's journal should be ignored"

@@ -404,7 +404,7 @@ impl<D: Disk> MaintenanceWorker<D> {
             generation_id: rand::random(),
             order,
             min_sequence,
-            disk_generation: shared.superblock_file.superblock.disk_generation,
+            format_id: shared.superblock_file.superblock.format_id,
             segment_bytes: shared.space.segment_bytes,
             number: segment_number,
         };

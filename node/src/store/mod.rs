@@ -148,7 +148,7 @@ impl<M: RecordMemory> DiskStore<M> {
             cluster_id: settings.cluster,
             disk_id: settings.disk_id,
             node_id: settings.node,
-            disk_generation: rand::random(),
+            format_id: rand::random(),
             segment_bytes: settings.segment_bytes,
         };
         let superblock_file = superblock::create(&disk, superblock)?;

@@ -64,13 +64,13 @@ pub(super) fn recover_disk<D: Disk>(
 ) -> Result<RecoveredState<D>, OpenError> {
     let _span = disk_span(superblock.disk_id, &disk.dir()).entered();
     let index_dir = disk.index_dir();
-    let index_open_result = Index::open(&index_dir, superblock.disk_generation)?;
+    let index_open_result = Index::open(&index_dir, superblock.format_id)?;
     // Read the segment headers before replacing a damaged index. If the whole disk is failing, this
     // step returns an error and the index is left alone.
     let segments = load_segments(disk, superblock, index_open_result.as_ref().ok(), progress)?;
     let index = index_open_result.or_else(|rebuild_reason| {
         tracing::warn!(directory = %index_dir.display(), reason = rebuild_reason.to_string(), "{REBUILD_MESSAGE}");
-        Index::create(&index_dir, superblock.disk_generation)
+        Index::create(&index_dir, superblock.format_id)
     })?;
     let run_replay = |index| {
         let mut replay = LogReplay::<D>::new(disk, index, segments.clone(), progress)?;
@@ -83,7 +83,7 @@ pub(super) fn recover_disk<D: Disk>(
         // fjall, detects corruption only when it reads the data.
         Err(OpenError::Index(error)) if !is_out_of_descriptors(&error) => {
             tracing::warn!(directory = %index_dir.display(), %error, "{REBUILD_MESSAGE}");
-            run_replay(Index::create(&index_dir, superblock.disk_generation)?)?
+            run_replay(Index::create(&index_dir, superblock.format_id)?)?
         }
         result => result?,
     };
@@ -176,7 +176,7 @@ fn load_segments<D: Disk>(
     }
     for (segment_number, header) in headers {
         match header.filter(|header| {
-            header.number == segment_number && header.disk_generation == superblock.disk_generation
+            header.number == segment_number && header.format_id == superblock.format_id
         }) {
             Some(header) => {
                 segments.insert(segment_number, Segment::new(header));
@@ -223,7 +223,7 @@ fn load_checkpointed_headers<D: Disk>(
         // If the index is unreadable, replay will rebuild it.
         Ok(None) | Err(_) => return Ok(BTreeMap::new()),
     };
-    let journal = GenerationJournal::read(disk, superblock.disk_generation)?;
+    let journal = GenerationJournal::read(disk, superblock.format_id)?;
     let Some(possibly_reused_segments) =
         journal.and_then(|journal| journal.segments_since(checkpointed_generation_limit))
     else {
@@ -234,8 +234,7 @@ fn load_checkpointed_headers<D: Disk>(
         return Ok(BTreeMap::new());
     };
     let matches_superblock = |header: &SegmentHeader| {
-        (header.disk_generation, header.segment_bytes)
-            == (superblock.disk_generation, superblock.segment_bytes)
+        (header.format_id, header.segment_bytes) == (superblock.format_id, superblock.segment_bytes)
     };
     let headers = segment_summaries
         .into_iter()

@@ -99,7 +99,7 @@ fn start_rebuild<D: Disk>(shared: &SharedDiskState<D>) -> Result<(), OpenError> 
     shared.index.close();
     let new_index = Index::create(
         &shared.disk.index_dir(),
-        shared.superblock_file.superblock.disk_generation,
+        shared.superblock_file.superblock.format_id,
     )?;
     let mut state = shared.space.lock();
     state.mark_all_unindexed();

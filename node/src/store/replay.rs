@@ -461,7 +461,7 @@ mod tests {
             generation_id: 5,
             order: 3,
             min_sequence: 0,
-            disk_generation: 1,
+            format_id: 1,
             segment_bytes: 8 << 20,
             number: 0,
         };

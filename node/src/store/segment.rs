@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!      0  magic "10-4segm" | 8 version u16 | 10 zero [6] | 16 generation id u64 |
-//!     24  order u64 | 32 min sequence u64 | 40 disk generation u64 |
+//!     24  order u64 | 32 min sequence u64 | 40 format id u64 |
 //!     48  segment bytes u32 | 52 number u32 | 56 crc64, zeros up to 4096
 //!   4096  a second copy
 //!   8192  records, back to back
@@ -37,9 +37,8 @@ pub struct SegmentHeader {
     pub order: u64,
     /// Lower bound for the sequence numbers of this generation's records.
     pub min_sequence: u64,
-    /// The random id in the disk's superblock, which ties the segment to that disk. Unrelated to
-    /// segment generations.
-    pub disk_generation: u64,
+    /// The random id in the disk's superblock, which ties the segment to that disk.
+    pub format_id: u64,
     pub segment_bytes: u32,
     /// The number in the file name.
     pub number: u32,
@@ -76,7 +75,7 @@ impl SegmentHeader {
             self.generation_id,
             self.order,
             self.min_sequence,
-            self.disk_generation,
+            self.format_id,
         ] {
             body.extend_from_slice(&field.to_le_bytes());
         }
@@ -101,7 +100,7 @@ impl SegmentHeader {
             generation_id: u64::from_le_bytes(reader.read_array()?),
             order: u64::from_le_bytes(reader.read_array()?),
             min_sequence: u64::from_le_bytes(reader.read_array()?),
-            disk_generation: u64::from_le_bytes(reader.read_array()?),
+            format_id: u64::from_le_bytes(reader.read_array()?),
             segment_bytes: u32::from_le_bytes(reader.read_array()?),
             number: u32::from_le_bytes(reader.read_array()?),
         };
@@ -179,7 +178,7 @@ mod tests {
             generation_id: 1,
             order: 2,
             min_sequence: 3,
-            disk_generation: 4,
+            format_id: 4,
             segment_bytes: 5,
             number: 6,
         };

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!      0  magic "tenfour!" | 8 version u16 | 10 zero [6] | 16 cluster [16] |
-//!     32  disk id u32 | 36 node u32 | 40 disk generation u64 |
+//!     32  disk id u32 | 36 node u32 | 40 format id u64 |
 //!     48  segment bytes u32 | 52 zero u32 | 56 crc64, zeros up to 4096
 //!   4096  second copy
 //! ```
@@ -38,7 +38,7 @@ pub struct Superblock {
     pub node_id: NodeId,
     /// A random id that is chosen when the disk is created and never changes. The disk's segment
     /// headers and shard index record the same id, which ties them to this disk.
-    pub disk_generation: u64,
+    pub format_id: u64,
     /// Length of every segment.
     pub segment_bytes: u32,
 }
@@ -61,7 +61,7 @@ impl Superblock {
         body.extend_from_slice(&self.cluster_id.0);
         body.extend_from_slice(&self.disk_id.0.to_le_bytes());
         body.extend_from_slice(&self.node_id.0.to_le_bytes());
-        body.extend_from_slice(&self.disk_generation.to_le_bytes());
+        body.extend_from_slice(&self.format_id.to_le_bytes());
         body.extend_from_slice(&self.segment_bytes.to_le_bytes());
         body.extend_from_slice(&[0; 4]);
         body.extend_from_slice(&crc64(&body).to_le_bytes());
@@ -88,7 +88,7 @@ impl Superblock {
                 cluster_id: ClusterId(reader.read_array()?),
                 disk_id: DiskId(u32::from_le_bytes(reader.read_array()?)),
                 node_id: NodeId(u32::from_le_bytes(reader.read_array()?)),
-                disk_generation: u64::from_le_bytes(reader.read_array()?),
+                format_id: u64::from_le_bytes(reader.read_array()?),
                 segment_bytes: u32::from_le_bytes(reader.read_array()?),
             };
             Some((format_version, superblock))

@@ -1,6 +1,5 @@
-//! Tests that gradual rebalancing handles added nodes, removed nodes and weight changes. A *slot*
-//! assigns one shard index of a placement group to a disk. The expected slot counts are computed
-//! independently of the placement code.
+//! Tests that gradual rebalancing handles added nodes, removed nodes and weight changes. The
+//! expected slot counts are computed independently of the placement code.
 
 use std::collections::{BTreeMap, BTreeSet};
 use tenfour_placement::{

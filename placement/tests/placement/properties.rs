@@ -1,6 +1,5 @@
-//! Tests placement's guarantees on clusters of every small size and on random clusters. A *slot*
-//! assigns one shard index of a placement group to a disk. The expected counts are computed
-//! independently of the placement code.
+//! Tests placement's guarantees on clusters of every small size and on random clusters. The
+//! expected counts are computed independently of the placement code.
 
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;

@@ -9,9 +9,6 @@
 //! Every response from a metadata group carries that group's config version, which the gateway
 //! compares with its cached version. The gateway thus notices every change that was acknowledged
 //! before its request started. It does not need to query group 0 for that.
-//!
-//! There are two kinds of slot. Object keys hash to *key slots*, which are assigned to metadata
-//! groups. A *placement group slot* assigns one shard index of a placement group to a disk.
 
 #![allow(clippy::large_enum_variant)] // Responses are short-lived and never stored, so their size does not matter.
 

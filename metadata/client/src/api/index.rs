@@ -1,19 +1,9 @@
 //! Commands and queries of metadata groups 1..n. These Raft groups form the object index, which
 //! holds objects, uploads and one row per stripe. Group 0 holds the cluster configuration.
 //!
-//! Terms used here:
-//!
-//! - A *manifest* describes an object version. It lists *extents*, which are the byte ranges in
-//!   stripes that hold the data.
-//! - A *fence* is a numbered change in group 0 that every other metadata group also commits, in
-//!   order.
-//! - A *lease* is a gateway's session with the metadata service. The reply to a command sent under
-//!   a lease is stored, so that a retransmission is not applied twice.
-//! - Object keys hash to *key slots*, which are assigned to metadata groups.
-//! - A placement group has one *slot* per shard index. The disk assigned to that slot is the
-//!   shard's *home*.
-//! - An *override* records that a shard is stored on a disk other than its home.
-//! - To *release* data is to drop the references to its stripes, so that its shards can be deleted.
+//! The reply to a command sent under a lease is stored, so that a retransmission is not applied
+//! twice. To *release* data is to drop the references to its stripes, so that its shards can be
+//! deleted. `docs/ARCHITECTURE.md` defines the other terms.
 
 mod import;
 mod lifecycle;

@@ -1,11 +1,5 @@
 //! Applies fences and watermarks to a metadata group that stores objects. Neither ever moves the
 //! group's state backwards.
-//!
-//! A *fence* is a numbered change that the cluster configuration group (group 0) sends to every
-//! other group.
-//!
-//! A *lease* is a gateway's session with the metadata service. Each lease has one *watermark*, with
-//! which the gateway reports which of its commands, stripe writes and reads have finished.
 
 use super::release::{advance_release_floor, queue_release};
 use super::{ObjectGroupTxn, dates, load_lease_row, malformed, pins, reject, slots, split, usage};

@@ -1,8 +1,7 @@
 //! State machine of the object metadata groups, which are the Raft groups 1..n. Group 0 stores the
 //! cluster configuration instead.
 //!
-//! Client commands come from gateways. Each gateway holds a *lease*, which is its session with the
-//! metadata service. A command is run only if:
+//! Client commands come from gateways. A command is run only if:
 //!
 //! - its sender's lease has not ended;
 //! - no reply is recorded for its id yet;

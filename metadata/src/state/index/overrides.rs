@@ -1,7 +1,5 @@
-//! Shard location overrides. A placement group has one *slot* per shard index, and assigns a disk
-//! to each slot. That disk is the shard's *home*. If the shard is stored on another disk, an
-//! override in the stripe's row records that disk. This module lists the stripes that have
-//! overrides, and clears an override once repair has moved the shard home.
+//! Shard location overrides. This module lists the stripes that have overrides, and clears an
+//! override once repair has moved the shard home.
 //!
 //! Invariant: a stripe has an index entry (`keys::stripe_with_overrides`) if and only if it has
 //! overrides. These few stripes can therefore be found without a full scan. As an exception, a
@@ -14,6 +12,8 @@
 //! If the slot has been reassigned, the override stays, and a later repair moves the shard to its
 //! new home. That repair starts only after this metadata group has committed the reassignment, so
 //! it will still find the override.
+//!
+//! `docs/ARCHITECTURE.md` defines the terms.
 
 use super::{ObjectGroupTxn, malformed, secondary_index, stripes};
 use crate::state::keys::{self, tag};

@@ -3,8 +3,7 @@
 //! that index. Until then it waits as an *item* in the release queue. Its part rows and its space
 //! in stripes are then freed.
 //!
-//! Each gateway holds a *lease*, which is its session with the metadata service. It reports the
-//! progress of its reads in *watermark* commands.
+//! Each gateway reports the progress of its reads in watermark commands.
 //!
 //! Each command frees a bounded number of rows, and later commands continue the work. A command
 //! that queues an item also frees a few rows of older items. It may free slightly more rows than a

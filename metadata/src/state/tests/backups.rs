@@ -1,9 +1,7 @@
 //! Tests of metadata backups. Backup numbers must never be reused, even after a restore. A full
 //! backup plus its incremental backups must reproduce the state.
 //!
-//! A *series* is a chain of backups that build on each other. Group 0 is the metadata group that
-//! holds the cluster configuration. A *fence* is a numbered configuration change that group 0
-//! propagates to the other metadata groups.
+//! A *series* is a chain of backups that build on each other.
 
 use super::cluster::GroupZero;
 use super::model::{ops_strategy, run_ops_against_model};

@@ -2,12 +2,7 @@
 //! one rule.
 //!
 //! - Group 0 is the one metadata group that stores the cluster configuration instead.
-//! - A *lease* is a gateway's session. A command id consists of a lease id and a sequence number.
-//! - A *watermark* is a gateway's report that its commands and stripes below given numbers have
-//!   finished.
-//! - A *fence* is a numbered configuration change that group 0 propagates to the other groups.
 //! - A *slot move* reassigns one shard position of a placement group to another disk.
-//! - An *override* records the disk of a shard that is not where the current cluster map puts it.
 
 use super::*;
 use tenfour_metadata_client::api::index::{IndexRejection, IndexSuccess, SlotMove};

@@ -1,6 +1,5 @@
 //! Tests of metadata group 0, which holds the cluster configuration: buckets, users, leases
-//! (gateway sessions) and the cluster map. Also tests the delivery of fences. A *fence* is a
-//! numbered configuration change that group 0 propagates to the other metadata groups.
+//! (gateway sessions) and the cluster map. Also tests the delivery of fences.
 
 use super::*;
 use crate::state::rows::GroupHead;

@@ -1,10 +1,6 @@
 //! Tests of the metadata state machine: comparisons with a simple model, comparisons of the three
 //! storage engines, and individual scenarios. This file holds the helpers that they share.
 //!
-//! - A *lease* is a gateway's session. A command id consists of a lease id and a sequence number.
-//! - A *watermark* is a gateway's report of which of its commands, stripes and reads have finished.
-//! - A *fence* is a numbered configuration change that is applied to every metadata group.
-//! - An *extent* is a byte range of a stripe that holds object data.
 //! - A *segment* is an extent together with its offset in the object.
 
 mod backups;

@@ -1,8 +1,5 @@
 //! Property tests of the metadata state machine. They apply arbitrary, repeated and reordered
 //! commands, and compare the results with a simple in-memory model.
-//!
-//! Each command is sent under a *lease* (a gateway's session). A lease's *watermark* reports which
-//! of its commands, stripes and reads have finished.
 
 use super::*;
 use crate::state::{is_stripe_index_consistent, is_usage_consistent};

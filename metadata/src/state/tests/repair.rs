@@ -1,8 +1,5 @@
 //! Tests of the commands used in repair: replacing disks, marking slots as repaired, and clearing
 //! overrides.
-//!
-//! A *slot* assigns one shard position of a placement group to a disk. An *override* is an entry in
-//! a stripe's metadata row. It records the actual disk of a shard that is not on its slot's disk.
 
 use super::cluster::{GroupZero, empty_replica};
 use super::*;

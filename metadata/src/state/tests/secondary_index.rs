@@ -1,7 +1,6 @@
 //! Tests that the stripe table's secondary index agrees with the table itself. The index finds
-//! stripes by placement group, or by their overrides. An *override* records the actual disk of a
-//! shard that is not on its assigned disk. The *backfill* is the scan that adds existing rows to
-//! the index.
+//! stripes by placement group, or by their overrides. The *backfill* is the scan that adds existing
+//! rows to the index.
 
 use super::*;
 use crate::state::is_stripe_index_consistent;

@@ -1,5 +1,4 @@
-//! Tests of shortened stripes, which have fewer than 10 data shards. A stripe's *shape* is its
-//! number of data shards. The tests cover:
+//! Tests of shortened stripes, which have fewer than 10 data shards. The tests cover:
 //!
 //! - the validation of shortened stripes;
 //! - the stripe counts by shape, and the scan that adds existing stripes to them (the backfill);

@@ -1,8 +1,6 @@
 //! Tells the metadata service that slots have finished moving to their new disks, unless that would
 //! reduce a stripe's fault tolerance. Terms:
 //!
-//! - A *slot* is one shard position of a placement group.
-//! - The cluster map assigns each slot to a disk, which is the *home disk* of the slot's shards.
 //! - A shard is *misplaced* if it is stored on a disk other than its home disk.
 //!
 //! If a node is down while a stripe is written, its shards go to other nodes and are misplaced. One
@@ -16,6 +14,8 @@
 //!
 //! The shards of an unrecoverable stripe stay misplaced forever. A slot that makes no progress for
 //! `STUCK_TIMEOUT` is therefore reported as complete anyway.
+//!
+//! `docs/ARCHITECTURE.md` defines the terms.
 
 use super::super::RoundError;
 use super::super::assignment::RepairAssignment;

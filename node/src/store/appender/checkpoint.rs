@@ -143,7 +143,7 @@ mod tests {
             cluster_id,
             disk_id,
             node_id,
-            disk_generation: 5,
+            format_id: 5,
             segment_bytes: 1 << 20,
         };
         let superblock_file = create(&disk, superblock).unwrap();

@@ -182,7 +182,7 @@ impl IndexFiles {
 
     pub(super) fn write_checkpoint(
         &self,
-        disk_generation: u64,
+        format_id: u64,
         frozen_rows: &FrozenRows,
     ) -> Result<(), fjall::Error> {
         self.with_database(|db| {
@@ -204,7 +204,7 @@ impl IndexFiles {
             let checkpointed_generation_limit = frozen_rows.meta.checkpointed_generation_limit;
             let gap = frozen_rows.meta.gap;
             let checkpoint_marker = CheckpointMarker {
-                disk_generation,
+                format_id,
                 position,
                 checkpointed_generation_limit,
                 gap,

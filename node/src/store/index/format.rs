@@ -80,11 +80,11 @@ pub(in crate::store) struct LiveStats {
 /// Records how much of the log a checkpoint covers. All records before `position` are indexed in
 /// the on-disk database, except those in `gap`.
 ///
-/// Despite its name, `disk_generation` is unrelated to segment generations. It is a random id that
+/// Despite its name, `format_id` is unrelated to segment generations. It is a random id that
 /// identifies the disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::store) struct CheckpointMarker {
-    pub(in crate::store) disk_generation: u64,
+    pub(in crate::store) format_id: u64,
     pub(in crate::store) position: LogPosition,
     /// The segment summaries include the header of every generation whose order is below this
     /// limit. `None` if the summaries include no headers, which is the case as long as the cluster
@@ -153,7 +153,7 @@ pub(in crate::store) fn is_marker_mirrored(marker_bytes: &[u8]) -> bool {
 impl CheckpointMarker {
     pub(in crate::store) fn to_bytes(self) -> Vec<u8> {
         let Self {
-            disk_generation,
+            format_id,
             position,
             checkpointed_generation_limit,
             gap,
@@ -163,7 +163,7 @@ impl CheckpointMarker {
             (None, Some(_)) => VERSION_WITH_HEADERS,
             (None, None) => FORMAT_VERSION,
         }];
-        out.extend_from_slice(&disk_generation.to_le_bytes());
+        out.extend_from_slice(&format_id.to_le_bytes());
         out.extend_from_slice(&position.order.to_le_bytes());
         out.extend_from_slice(&position.offset.to_le_bytes());
         out.extend_from_slice(&position.next_sequence.to_le_bytes());
@@ -196,7 +196,7 @@ impl CheckpointMarker {
     pub(in crate::store) fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let (version, body) = bytes.split_first()?;
         let mut reader = FieldReader(body);
-        let disk_generation = u64::from_le_bytes(reader.read_array()?);
+        let format_id = u64::from_le_bytes(reader.read_array()?);
         let order = u64::from_le_bytes(reader.read_array()?);
         let offset = u32::from_le_bytes(reader.read_array()?);
         let position = LogPosition {
@@ -228,7 +228,7 @@ impl CheckpointMarker {
             _ => return None,
         };
         Some(Self {
-            disk_generation,
+            format_id,
             position,
             checkpointed_generation_limit,
             gap,
@@ -305,7 +305,7 @@ mod tests {
             (Some(10), Some(gap)),
         ] {
             let marker = CheckpointMarker {
-                disk_generation: 5,
+                format_id: 5,
                 position,
                 checkpointed_generation_limit,
                 gap,

@@ -94,7 +94,7 @@ pub(super) struct Index {
     is_broken: AtomicBool,
     /// See [`Index::rebuild_generation`].
     rebuild_generation: AtomicU64,
-    disk_generation: u64,
+    format_id: u64,
     in_memory: RwLock<InMemoryState>,
     /// Shards whose copy on this disk is damaged or missing. The value is true if the shard needs
     /// repair, and false if no stripe references it any more.
@@ -120,9 +120,9 @@ impl Index {
     /// is failing.
     pub(super) fn open(
         dir: &Path,
-        disk_generation: u64,
+        format_id: u64,
     ) -> Result<Result<Self, RebuildReason>, fjall::Error> {
-        let result = Self::open_unchecked(dir, disk_generation)
+        let result = Self::open_unchecked(dir, format_id)
             .and_then(|index| Ok((index.is_usable_for_disk()?, index)));
         match result {
             Ok((true, index)) => Ok(Ok(index)),
@@ -133,18 +133,18 @@ impl Index {
     }
 
     /// Creates an empty index, discarding any existing one.
-    pub(super) fn create(dir: &Path, disk_generation: u64) -> Result<Self, fjall::Error> {
+    pub(super) fn create(dir: &Path, format_id: u64) -> Result<Self, fjall::Error> {
         discard_index_dir(dir)?;
-        Self::open_unchecked(dir, disk_generation)
+        Self::open_unchecked(dir, format_id)
     }
 
     /// Replaces this index with an empty one.
     pub(super) fn recreate(self) -> Result<Self, fjall::Error> {
         self.close();
-        Self::create(&self.dir, self.disk_generation)
+        Self::create(&self.dir, self.format_id)
     }
 
-    fn open_unchecked(dir: &Path, disk_generation: u64) -> Result<Self, fjall::Error> {
+    fn open_unchecked(dir: &Path, format_id: u64) -> Result<Self, fjall::Error> {
         let files = IndexFiles::open(dir)?;
         let checkpoint_marker = files.load_checkpoint_marker()?;
         let checkpointed_position =
@@ -164,7 +164,7 @@ impl Index {
             files,
             is_broken,
             rebuild_generation,
-            disk_generation,
+            format_id,
             in_memory,
             damaged_shards,
         })
@@ -280,7 +280,7 @@ impl Index {
         let files = self.files()?;
         let is_same_disk = files
             .load_checkpoint_marker()?
-            .is_none_or(|marker| marker.disk_generation == self.disk_generation);
+            .is_none_or(|marker| marker.format_id == self.format_id);
         Ok(is_same_disk && files.has_all_checkpointed_rows()?)
     }
 
@@ -368,7 +368,7 @@ impl Index {
     /// reopened.
     pub(super) fn write_checkpoint(&self, frozen_rows: &FrozenRows) -> Result<(), fjall::Error> {
         self.files()?
-            .write_checkpoint(self.disk_generation, frozen_rows)?;
+            .write_checkpoint(self.format_id, frozen_rows)?;
         let mut in_memory = self.in_memory.write();
         in_memory.frozen_rows = None;
         in_memory.checkpoint_count += 1;

@@ -99,13 +99,13 @@ mod tests {
         for segment_number in 0..6 {
             let order = u64::from(segment_number) + 1;
             let min_sequence = 0;
-            let disk_generation = 0;
+            let format_id = 0;
             let segment_bytes = 8 << 20;
             state.start_generation(SegmentHeader {
                 generation_id: order,
                 order,
                 min_sequence,
-                disk_generation,
+                format_id,
                 segment_bytes,
                 number: segment_number,
             });

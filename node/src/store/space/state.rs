@@ -594,7 +594,7 @@ mod tests {
             generation_id: order,
             order,
             min_sequence: 0,
-            disk_generation: 0,
+            format_id: 0,
             segment_bytes: 8 << 20,
             number,
         };
@@ -635,7 +635,7 @@ mod tests {
             generation_id: 100 + order,
             order,
             min_sequence: 0,
-            disk_generation: 0,
+            format_id: 0,
             segment_bytes: 8 << 20,
             number,
         };
@@ -740,7 +740,7 @@ mod tests {
                 generation_id: order,
                 order,
                 min_sequence: 0,
-                disk_generation: 0,
+                format_id: 0,
                 segment_bytes: SEGMENT_BYTES,
                 number,
             });

@@ -155,7 +155,7 @@ mod tests {
             cluster_id,
             disk_id,
             node_id,
-            disk_generation: 1,
+            format_id: 1,
             segment_bytes: 1 << 20,
         };
         let superblock_file = superblock::create(&disk, superblock).unwrap();

@@ -1,8 +1,5 @@
 //! Tests of repair, scrub and garbage collection. They run 14 nodes in one process, with the real
 //! transport, disks and metadata service.
-//!
-//! A stripe's placement group assigns a *home disk* to each shard. If a shard is stored on another
-//! disk, the stripe's metadata row has an *override*, which records that disk.
 
 mod garbage;
 mod hangs;

@@ -1,8 +1,7 @@
 //! Tests that shards which cannot return to their assigned disks are spread over other nodes.
 //! Otherwise a single node failure could destroy several shards of a stripe.
 //!
-//! A stripe's *node tolerance* is the number of further node failures that it can survive. An
-//! *override* records the location of a shard that is not on its assigned disk.
+//! A stripe's *node tolerance* is the number of further node failures that it can survive.
 
 use super::*;
 use tenfour_metadata_client::api::cluster::RebalanceRate;

@@ -1,5 +1,5 @@
 //! Tests that the node serves only peers that belong to the cluster, follow the protocol and have a
-//! recent enough cluster map. The map's *epoch* is its version number.
+//! recent enough cluster map.
 
 use super::*;
 use std::sync::Arc;

@@ -474,7 +474,7 @@ fn write_segment_files(dir: &Path, segment_count: u32) {
             generation_id: creation_order << 20,
             order: creation_order,
             min_sequence: creation_order,
-            disk_generation: superblock.disk_generation,
+            format_id: superblock.format_id,
             segment_bytes: superblock.segment_bytes,
             number: segment_number,
         };
