@@ -15,7 +15,7 @@
 //! Invariant: `finish` succeeds only if all of these hold:
 //!
 //! - Exactly the declared number of bytes arrived.
-//! - Their digest matches the one in the authenticated request message.
+//! - Their digest matches the one in the authenticated request, or in its last message.
 //! - Every other digest and checksum from the client is correct.
 
 use crate::context::{RequestState, SessionContext};
@@ -98,6 +98,7 @@ pub(super) struct IncomingBody<'a> {
     /// supplies that CRC, so no hasher is needed here.
     blake3_hasher: Option<blake3::Hasher>,
     wants_fast_etag: bool,
+    is_digest_last: bool,
     expected_digests: ExpectedDigests,
 }
 
@@ -107,7 +108,8 @@ enum Transfer<'a> {
     /// batch's buffer.
     Inline(&'a [u8], Range<usize>),
     Push(PushTransfer<'a>),
-    Pull(PullTransfer),
+    /// Has a queue for follow-ups only if the digest comes last.
+    Pull(PullTransfer, Option<&'a mut mpsc::Receiver<FollowUp>>),
 }
 
 struct PushTransfer<'a> {
@@ -148,6 +150,7 @@ impl<'a> IncomingBody<'a> {
             return Err(WriteError::TooLarge.into());
         }
         let wants_fast_etag = state.wants_fast_etag;
+        let is_digest_last = state.is_digest_last;
         let transfer = match content.mode {
             TransferMode::Inline => {
                 let (buffer, range): (&[u8], _) = match (&state.item_body, &state.slot) {
@@ -184,11 +187,14 @@ impl<'a> IncomingBody<'a> {
                     .into_iter()
                     .filter(|range| range.bytes > 0)
                     .collect();
-                Transfer::Pull(PullTransfer {
-                    remote_ranges: nonempty_ranges,
-                    pending_reads: VecDeque::new(),
-                    current_chunk: None,
-                })
+                Transfer::Pull(
+                    PullTransfer {
+                        remote_ranges: nonempty_ranges,
+                        pending_reads: VecDeque::new(),
+                        current_chunk: None,
+                    },
+                    state.follow_ups.as_mut(),
+                )
             }
         };
         let uses_crc64 = session.accepts_crc64 && is_crc64_digest(&expected_digests.body_digest);
@@ -204,8 +210,27 @@ impl<'a> IncomingBody<'a> {
             checksum_hashers: Some(MultiChecksumHasher::new([expected_digests.checksum_kind])),
             blake3_hasher: (!uses_crc64).then(blake3::Hasher::new),
             wants_fast_etag,
+            is_digest_last,
             expected_digests,
         })
+    }
+
+    /// Waits for the digest that follows the body.
+    async fn receive_digest(&mut self) -> Result<[u8; 32], SourceError> {
+        let follow_ups = match &mut self.transfer {
+            Transfer::Push(PushTransfer { follow_ups, .. })
+            | Transfer::Pull(_, Some(follow_ups)) => follow_ups,
+            Transfer::Inline(..) | Transfer::Pull(_, None) => return Err(SourceError::Truncated),
+        };
+        match self
+            .slow_client_guard
+            .wait_for_data(follow_ups.recv())
+            .await
+        {
+            Some(Some(FollowUp::Digest(digest))) => Ok(digest),
+            Some(_) => Err(SourceError::Truncated),
+            None => Err(SourceError::TimedOut),
+        }
     }
 
     /// Waits briefly for a rejected PUT's outstanding WRITEs and READs to finish. Call this before
@@ -219,7 +244,7 @@ impl<'a> IncomingBody<'a> {
             match &mut self.transfer {
                 Transfer::Inline(..) => {}
                 Transfer::Push(push) => push.drain().await,
-                Transfer::Pull(pull) => pull.drain().await,
+                Transfer::Pull(pull, _) => pull.drain().await,
             }
         };
         if timeout(DRAIN_TIMEOUT.scaled(), drain_future).await.is_err() {
@@ -462,7 +487,7 @@ impl ObjectSource for IncomingBody<'_> {
                 }
                 copy_from_chunk(&mut push.current_chunk, output)
             }
-            Transfer::Pull(pull) => {
+            Transfer::Pull(pull, _) => {
                 if pull.current_chunk.is_none() {
                     pull.current_chunk = Some(
                         pull.next_received_chunk(self.session, &mut self.slow_client_guard)
@@ -506,6 +531,9 @@ impl ObjectSource for IncomingBody<'_> {
         })?;
         if self.bytes_read != self.size {
             return Err(SourceError::Truncated);
+        }
+        if self.is_digest_last {
+            self.expected_digests.body_digest = self.receive_digest().await?;
         }
         let actual_digest = match &self.blake3_hasher {
             Some(hasher) => Some(hasher.finalize()),

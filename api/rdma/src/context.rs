@@ -87,6 +87,7 @@ pub(super) struct RequestState {
     /// The SSE-C key for the object.
     pub(super) customer_key: Option<CustomerKey>,
     pub(super) wants_fast_etag: bool,
+    pub(super) is_digest_last: bool,
     /// The transports that carried the object's shards to or from the storage nodes.
     pub(super) transports: TransportSet,
     pub(super) started_at: Instant,
@@ -115,6 +116,7 @@ impl RequestState {
             item_body: None,
             customer_key: None,
             wants_fast_etag: false,
+            is_digest_last: false,
             transports: TransportSet::default(),
             started_at: Instant::now(),
             audit: AuditInfo::default(),

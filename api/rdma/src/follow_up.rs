@@ -1,6 +1,6 @@
 //! Follow-up messages, which a client sends for a request that is already in flight:
 //!
-//! - a notice that it has written a chunk of a PUT's body;
+//! - a notice that it has written a chunk of a PUT's body, or the body's digest;
 //! - more of a CompleteUpload's part list;
 //! - the items (objects) of a `GetMany` or `PutMany` batch;
 //! - flow-control credit for more listing entries;
@@ -17,6 +17,7 @@ use tokio::sync::mpsc;
 
 pub(super) enum FollowUp {
     ChunkWritten(u32),
+    Digest([u8; 32]),
     Parts(Vec<NamedPart>),
     ListingCredit(u32),
     ReadItems(Vec<ReadItem>),
@@ -31,6 +32,8 @@ pub(super) type FollowUpSender = (FollowUpKind, mpsc::Sender<FollowUp>);
 #[derive(Clone, Copy)]
 pub(super) enum FollowUpKind {
     ChunkWritten,
+    /// Accepts the notices of any pushed chunks, and then the digest.
+    Digest,
     Parts,
     ListingCredit,
     ReadItems,
@@ -55,7 +58,8 @@ impl FollowUpKind {
 
     pub(super) fn accepts(self, follow_up: &FollowUp) -> bool {
         match (self, follow_up) {
-            (Self::ChunkWritten | Self::WriteItems, FollowUp::ChunkWritten(_))
+            (Self::ChunkWritten | Self::Digest | Self::WriteItems, FollowUp::ChunkWritten(_))
+            | (Self::Digest, FollowUp::Digest(_))
             | (Self::DirectReadGrants, FollowUp::DirectReadGrants(_))
             | (Self::ListingCredit, FollowUp::ListingCredit(_)) => true,
             (Self::Parts, FollowUp::Parts(parts)) => parts.len() <= PARTS_PER_MESSAGE_MAX,
@@ -73,6 +77,7 @@ impl FollowUpKind {
     pub(super) fn queue_capacity(self) -> usize {
         match self {
             Self::ChunkWritten => GRANTED_CHUNKS_MAX,
+            Self::Digest => GRANTED_CHUNKS_MAX + 1,
             Self::Parts => (PARTS_MAX as usize).div_ceil(PARTS_PER_MESSAGE_MAX),
             Self::ReadItems | Self::WriteItems => ITEM_MESSAGES_MAX,
             Self::ListingCredit => LIST_WINDOW_MAX as usize,

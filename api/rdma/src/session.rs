@@ -322,6 +322,9 @@ impl ClientSession {
                     Some(follow_up_kind),
                 )
             }
+            ToGateway::Digest { request_id, digest } => {
+                self.handle_follow_up(request_id, FollowUp::Digest(digest))
+            }
             ToGateway::Grants { request_id, grants } => {
                 self.handle_follow_up(request_id, FollowUp::DirectReadGrants(grants))
             }
@@ -447,7 +450,11 @@ impl ClientSession {
         options: RequestOptions,
         occupied_slot: Option<OccupiedSlot>,
     ) -> Result<(), SessionEndReason> {
-        let follow_up_kind = FollowUpKind::for_operation(&request.operation);
+        let follow_up_kind = if options.flags & RequestOptions::DIGEST_LAST == 0 {
+            FollowUpKind::for_operation(&request.operation)
+        } else {
+            Some(FollowUpKind::Digest)
+        };
         self.spawn_request(request_id, request, options, occupied_slot, follow_up_kind)
     }
 
@@ -504,6 +511,7 @@ impl ClientSession {
                 return context.finish_request(state, Err(error), None).await;
             }
             state.wants_fast_etag = options.flags & RequestOptions::FAST_ETAG != 0;
+            state.is_digest_last = options.flags & RequestOptions::DIGEST_LAST != 0;
             match context.validate_customer_key(&request, options.customer_key) {
                 Ok(customer_key) => state.customer_key = customer_key,
                 Err(error) => return context.finish_request(state, Err(error), None).await,

@@ -412,7 +412,7 @@ impl Link {
         })
     }
 
-    async fn sign_and_send(&self, message: &ToGateway) -> Result<(), OperationError> {
+    pub(super) async fn sign_and_send(&self, message: &ToGateway) -> Result<(), OperationError> {
         let message_bytes = message.to_bytes();
         let mut frame_signer = self.frame_signer.lock().await;
         let frame = build_signed_frame(&frame_signer, &message_bytes)?;

@@ -14,14 +14,17 @@ use super::{Client, Route};
 use std::sync::Arc;
 use tenfour_rdma::{Frozen, GrantError, LeaseError};
 use tenfour_types::limits::PUT_BYTES_MAX;
-use tenfour_types::native::ToGateway;
 use tenfour_types::native::request::RequestOptions;
 use tenfour_types::native::{
-    Content, Operation, PULL_RANGES_MAX, Precondition, REQUEST_SLOT_BYTES, Request, Response,
-    TransferMode, slot_body_offset,
+    Capabilities, Content, Operation, PULL_RANGES_MAX, Precondition, REQUEST_SLOT_BYTES, Request,
+    Response, ToGateway, TransferMode, slot_body_offset,
 };
 use tenfour_types::{Scaled as _, Wire as _};
+use tokio::sync::oneshot;
 use tokio::time::timeout;
+
+/// A body of this size or more is hashed while it is sent, if the gateway allows.
+const DIGEST_LAST_BYTES_MIN: usize = 4 << 20;
 
 /// The result of a PUT, and the new version's id. The id is set only if the bucket is versioned.
 /// Over RDMA, the request must also have asked for the id with `VersionSelector::ReportVersions`.
@@ -112,20 +115,30 @@ impl Client {
             let result = match self.choose_route().await {
                 Ok(Route::Http(http)) => http.put(object_or_part, bucket, key, body, options).await,
                 Ok(Route::Rdma(link)) => {
-                    let digest = match cached_digest {
+                    let is_digest_last = body.len() >= DIGEST_LAST_BYTES_MIN
+                        && link.capabilities.contains(Capabilities::DIGEST_LAST);
+                    let body_digest = match cached_digest {
+                        _ if is_digest_last => link.digest_kind.digest(&[]).await,
                         Some((kind, digest)) if kind == link.digest_kind => digest,
-                        _ => link.digest_kind.digest(body).await,
+                        _ => {
+                            cached_digest
+                                .insert((link.digest_kind, link.digest_kind.digest(body).await))
+                                .1
+                        }
                     };
-                    cached_digest = Some((link.digest_kind, digest));
-                    PutAttempt {
+                    let attempt = PutAttempt {
                         client: self,
                         link,
                         put_call,
                         body,
-                        body_digest: digest,
+                        body_digest,
+                        digest_trigger: None,
+                    };
+                    if is_digest_last {
+                        attempt.run_with_digest_last().await
+                    } else {
+                        attempt.run().await
                     }
-                    .run()
-                    .await
                 }
                 Err(failure) => Err(failure),
             };
@@ -213,10 +226,41 @@ struct PutAttempt<'a> {
     put_call: PutCall<'a>,
     body: &'a Frozen,
     body_digest: [u8; 32],
+    /// If the digest comes last, takes the request's id once the gateway can get the whole body.
+    digest_trigger: Option<oneshot::Sender<u32>>,
 }
 
 impl PutAttempt<'_> {
-    async fn run(self) -> Result<StoredWithVersionId, AttemptFailure> {
+    /// Hashes in another task. That task also sends the digest, so that the gateway is not left
+    /// waiting if the caller drops this future.
+    async fn run_with_digest_last(mut self) -> Result<StoredWithVersionId, AttemptFailure> {
+        let (trigger, triggered) = oneshot::channel();
+        self.digest_trigger = Some(trigger);
+        let link = self.link.clone();
+        let body = self.body.clone();
+        let digest_task = tokio::spawn(async move {
+            let digest = link.digest_kind.digest(&body).await;
+            drop(body);
+            if let Ok(request_id) = triggered.await {
+                // A failure breaks the connection, which the request reports.
+                let _ = link
+                    .sign_and_send(&ToGateway::Digest { request_id, digest })
+                    .await;
+            }
+        });
+        let result = self.run().await;
+        // The caller may reuse the body's memory as soon as this returns.
+        let _ = digest_task.await;
+        result
+    }
+
+    fn trigger_digest(&mut self, call: &Call) {
+        if let Some(trigger) = self.digest_trigger.take() {
+            let _ = trigger.send(call.request_id);
+        }
+    }
+
+    async fn run(mut self) -> Result<StoredWithVersionId, AttemptFailure> {
         let put_mode = self.put_call.options.mode;
         if put_mode != PutMode::Pull
             && let Some(stored_version) = self.try_send_inline().await?
@@ -233,7 +277,11 @@ impl PutAttempt<'_> {
         let request = self
             .put_call
             .build_request(self.body.len(), self.body_digest, transfer_mode);
-        call.build_message_with_flags(request, self.client.request_flags)
+        let mut flags = self.client.request_flags;
+        if self.digest_trigger.is_some() {
+            flags |= RequestOptions::DIGEST_LAST;
+        }
+        call.build_message_with_flags(request, flags)
     }
 
     /// Sends the request and body to a slot (a receive buffer on the gateway) in a single RDMA
@@ -269,7 +317,7 @@ impl PutAttempt<'_> {
         self.await_put_response(&mut call).await.map(Some)
     }
 
-    async fn send_in_pull_mode(&self) -> Result<StoredWithVersionId, AttemptFailure> {
+    async fn send_in_pull_mode(&mut self) -> Result<StoredWithVersionId, AttemptFailure> {
         let mut grants = RequestGrants::default();
         let mut remote_ranges = Vec::new();
         for start in (0..self.body.len()).step_by(GRANT_BYTES_MAX) {
@@ -296,10 +344,11 @@ impl PutAttempt<'_> {
         let mut call = self.link.register_call(grants).await?;
         call.send_message(&self.build_message(&call, TransferMode::Pull(remote_ranges)))
             .await?;
+        self.trigger_digest(&call);
         self.await_put_response(&mut call).await
     }
 
-    async fn send_in_push_mode(&self) -> Result<StoredWithVersionId, AttemptFailure> {
+    async fn send_in_push_mode(&mut self) -> Result<StoredWithVersionId, AttemptFailure> {
         let mut call = self.link.register_call(RequestGrants::default()).await?;
         call.send_message(&self.build_message(&call, TransferMode::Push))
             .await?;
@@ -331,6 +380,9 @@ impl PutAttempt<'_> {
                     write_result.map_err(|_| {
                         AttemptFailure::connection_broken(written_bytes == self.body.len())
                     })?;
+                    if written_bytes == self.body.len() {
+                        self.trigger_digest(&call);
+                    }
                 }
                 RequestEvent::Reply(reply) => return parse_put_response(&self.link, *reply),
                 RequestEvent::Broken(_) => {

@@ -19,6 +19,7 @@ use tenfour_client::native::{Client, Error, GetOptions, PutMode, PutOptions};
 use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_ops::Backend as _;
 use tenfour_rdma::{Endpoint, OperationError, Provider, Remote};
+use tenfour_types::native::request::RequestOptions;
 use tenfour_types::native::{
     Content, Greeting, HEADER_BYTES, LoginResponse, OUTSTANDING_REQUESTS_MAX, Operation,
     Precondition, REQUEST_SLOT_BYTES, Range, Read, Request, Response, ToClient, ToGateway,
@@ -1294,5 +1295,89 @@ async fn requests_of_a_newer_release_get_not_implemented() {
         let mut released_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
         let frame = released_client.sign(&unknown_message);
         released_client.assert_frame_causes_disconnect(frame).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn put_with_the_digest_last_is_stored_only_if_that_digest_matches() {
+    let rdma_server = RdmaTestServer::start(model_with_bucket().await, |config| {
+        config.idle_timeout = Duration::from_secs(2);
+    })
+    .await;
+    let digest_of = |bytes: &[u8]| Some(*blake3::hash(bytes).as_bytes());
+    for provider in PROVIDERS {
+        let mut client = RawClient::log_in(&rdma_server.endpoint(provider), ALICE)
+            .await
+            .unwrap();
+        let sdk_client = rdma_server.connect_client(provider, ALICE).await;
+        let body = client.copy_to_registered_buffer(b"hello").await;
+        let grant = client
+            .connection
+            .grant_read(body, 0..5, Duration::from_secs(60))
+            .unwrap();
+        for (digest, expected_code) in [
+            (None, Some("RequestTimeout")),
+            (digest_of(b""), Some("XAmzContentSHA256Mismatch")),
+            (digest_of(b"hello"), None),
+        ] {
+            let key = format!("{provider}-{expected_code:?}");
+            let operation = put_operation(b"", 5, TransferMode::Pull(vec![grant.remote()]));
+            let options = RequestOptions {
+                customer_key: None,
+                flags: RequestOptions::DIGEST_LAST,
+            };
+            client
+                .send(&ToGateway::RequestWithOptions {
+                    request_id: 1,
+                    request: photos_request(&key, operation),
+                    options,
+                })
+                .await;
+            if let Some(digest) = digest {
+                client
+                    .send(&ToGateway::Digest {
+                        request_id: 1,
+                        digest,
+                    })
+                    .await;
+            }
+            let Some(ToClient::Reply { result, .. }) = client.receive().await else {
+                panic!("expected a Reply message from the gateway")
+            };
+            assert_eq!(
+                result.err().map(|error| error.code).as_deref(),
+                expected_code
+            );
+            let head = sdk_client
+                .head_object("photos", &key, &GetOptions::default())
+                .await;
+            assert_eq!(head.is_ok(), expected_code.is_none(), "{key}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn large_bodies_are_stored_or_rejected_in_both_modes() {
+    let rdma_server = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
+    for provider in PROVIDERS {
+        let client = rdma_server.connect_client(provider, ALICE).await;
+        for mode in [PutMode::Push, PutMode::Pull] {
+            let mut buffer = client.buffer((4 << 20) + 1).await.unwrap();
+            buffer.fill(7);
+            let body = buffer.freeze();
+            let options = PutOptions {
+                mode,
+                ..PutOptions::default()
+            };
+            client
+                .put_object("photos", "large", &body, &options)
+                .await
+                .unwrap();
+            let error = client
+                .put_object("absent", "large", &body, &options)
+                .await
+                .unwrap_err();
+            assert_eq!(error.code(), Some("NoSuchBucket"));
+        }
     }
 }

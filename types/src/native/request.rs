@@ -79,6 +79,8 @@ pub enum ToGateway {
         request: Request,
         options: RequestOptions,
     },
+    /// The digest of a body that was sent with [`RequestOptions::DIGEST_LAST`].
+    Digest { request_id: u32, digest: [u8; 32] },
 }
 
 /// The options of a [`ToGateway::RequestWithOptions`].
@@ -93,11 +95,19 @@ pub struct RequestOptions {
 impl RequestOptions {
     /// For `Put` and `UploadPart`: derive the ETag from the block checksums, instead of an MD5.
     pub const FAST_ETAG: u64 = 1;
+    /// For `Put` and `UploadPart` in push or pull mode: [`ToGateway::Digest`] follows the body. The
+    /// request has the digest of no bytes, which only selects the algorithm.
+    pub const DIGEST_LAST: u64 = 1 << 1;
 
     /// Returns the flags that apply to an operation.
     pub fn flags_for(operation: &Operation) -> u64 {
         match operation {
-            Operation::Put { .. } | Operation::UploadPart { .. } => Self::FAST_ETAG,
+            Operation::Put { content, .. } | Operation::UploadPart { content, .. } => match content
+                .mode
+            {
+                TransferMode::Inline => Self::FAST_ETAG,
+                TransferMode::Push | TransferMode::Pull(_) => Self::FAST_ETAG | Self::DIGEST_LAST,
+            },
             _ => 0,
         }
     }

@@ -48,15 +48,18 @@ impl Call {
         }
     }
 
-    /// Like `build_message`, with the flags that apply to the request. Flags only make a request
-    /// cheaper, so a gateway that does not support them gets none.
+    /// Like `build_message`, with the flags that apply to the request. The fast ETag only makes a
+    /// request cheaper, so it is dropped for a gateway that lacks it.
     pub(in crate::native) fn build_message_with_flags(
         &self,
         request: Request,
         flags: u64,
     ) -> ToGateway {
-        let flags = flags & RequestOptions::flags_for(&request.operation);
-        if flags == 0 || !self.link.capabilities.contains(Capabilities::FAST_ETAG) {
+        let mut flags = flags & RequestOptions::flags_for(&request.operation);
+        if !self.link.capabilities.contains(Capabilities::FAST_ETAG) {
+            flags &= !RequestOptions::FAST_ETAG;
+        }
+        if flags == 0 {
             return self.build_message(request);
         }
         let customer_key = self
