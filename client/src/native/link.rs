@@ -206,6 +206,14 @@ impl Drop for Link {
     }
 }
 
+/// What a gateway announces while a client connects and logs in.
+struct GatewayOffer {
+    greeting: Greeting,
+    capabilities: Capabilities,
+    node_links: Option<Arc<NodeLinks>>,
+    welcome: Welcome,
+}
+
 impl Link {
     /// Connects and logs in.
     pub(super) async fn connect(
@@ -305,11 +313,13 @@ impl Link {
             connection,
             FrameSigner::new(session_keys.to_gateway),
             frame_verifier,
-            welcome,
             customer_key,
-            gateway_greeting,
-            capabilities,
-            node_links,
+            GatewayOffer {
+                greeting: gateway_greeting,
+                capabilities,
+                node_links,
+                welcome,
+            },
         ))
     }
 
@@ -317,12 +327,15 @@ impl Link {
         connection: Connection,
         frame_signer: FrameSigner,
         frame_verifier: FrameVerifier,
-        welcome: Welcome,
         customer_key: Option<CustomerKey>,
-        gateway_greeting: Greeting,
-        capabilities: Capabilities,
-        node_links: Option<Arc<NodeLinks>>,
+        offer: GatewayOffer,
     ) -> Arc<Self> {
+        let GatewayOffer {
+            greeting: gateway_greeting,
+            capabilities,
+            node_links,
+            welcome,
+        } = offer;
         let state = LinkState {
             free_slots: welcome.slots,
             ..LinkState::default()

@@ -84,11 +84,13 @@ impl MockGatewayFixture {
             client_connection.unwrap(),
             FrameSigner::new([1; 32]),
             FrameVerifier::new([2; 32]),
-            welcome,
             None,
-            Greeting::new([0; 32]),
-            Capabilities::default(),
-            None,
+            GatewayOffer {
+                greeting: Greeting::new([0; 32]),
+                capabilities: Capabilities::default(),
+                node_links: None,
+                welcome,
+            },
         );
         if config.endpoints.is_empty() {
             config.endpoints = vec![endpoint];
