@@ -1,5 +1,6 @@
 //! Proposes commands to Raft in batches. Commands that arrive while the previous log entry is in
-//! flight share the next entry.
+//! flight share the next entry. Once many wait, their entry is proposed without waiting for the
+//! previous one.
 //!
 //! This module checks that each command decodes, and rejects new objects while the replicas' disks
 //! are full. It does not otherwise interpret commands.
@@ -10,6 +11,7 @@ use crate::raft::reply::{deliver_outcome, respond_and_flush, respond_to_all_with
 use crate::raft::{CommandReply, ReplyTo, RequestError};
 use crate::raft_types::{BatchBuilder, Raft, Replica, Replies};
 use bytes::Bytes;
+use futures::stream::{FuturesUnordered, StreamExt};
 use openraft::ServerState;
 use openraft::metrics::RaftServerMetrics;
 use std::sync::Arc;
@@ -21,6 +23,10 @@ use tokio::sync::mpsc;
 
 /// Maximum number of commands per entry.
 const COMMANDS_PER_ENTRY_MAX: usize = 512;
+/// Number of waiting commands that justifies another entry in flight. Every entry costs each replica
+/// a flush and about twenty context switches, whatever its size.
+const COMMANDS_PER_OVERLAPPING_ENTRY_MIN: usize = 32;
+const ENTRIES_IN_FLIGHT_MAX: usize = 4;
 
 pub(super) struct Proposer {
     pub(super) group: MetaGroupId,
@@ -34,24 +40,31 @@ impl Proposer {
     /// Runs until the group stops.
     pub(super) async fn run(self, mut command_receiver: mpsc::Receiver<(Bytes, ReplyTo)>) {
         let mut pending_commands = Vec::new();
+        // Futures are first polled in the order of their insertion, so entries keep their order.
+        let mut entries_in_flight = FuturesUnordered::new();
         loop {
-            let remaining_batch_capacity = COMMANDS_PER_ENTRY_MAX
-                .saturating_sub(pending_commands.len())
-                .max(1);
-            if pending_commands.is_empty() {
-                if command_receiver
-                    .recv_many(&mut pending_commands, remaining_batch_capacity)
-                    .await
-                    == 0
-                {
-                    return;
+            let commands_needed = match entries_in_flight.len() {
+                0 => 1,
+                1..ENTRIES_IN_FLIGHT_MAX => COMMANDS_PER_OVERLAPPING_ENTRY_MIN,
+                _ => usize::MAX,
+            };
+            while pending_commands.len() < COMMANDS_PER_ENTRY_MAX
+                && let Ok(command) = command_receiver.try_recv()
+            {
+                pending_commands.push(command);
+            }
+            if pending_commands.len() < commands_needed {
+                let free_count = COMMANDS_PER_ENTRY_MAX.saturating_sub(pending_commands.len());
+                tokio::select! {
+                    biased;
+                    Some(()) = entries_in_flight.next() => {}
+                    count = command_receiver.recv_many(&mut pending_commands, free_count), if free_count > 0 => {
+                        if count == 0 && entries_in_flight.next().await.is_none() {
+                            return;
+                        }
+                    }
                 }
-            } else {
-                while pending_commands.len() < COMMANDS_PER_ENTRY_MAX
-                    && let Ok(command) = command_receiver.try_recv()
-                {
-                    pending_commands.push(command);
-                }
+                continue;
             }
             let mut batch_builder = BatchBuilder::new();
             let mut reply_targets = Vec::with_capacity(pending_commands.len());
@@ -71,7 +84,7 @@ impl Proposer {
             }
             pending_commands = commands_for_next_entry;
             if !reply_targets.is_empty() {
-                self.propose_and_respond(batch_builder, reply_targets).await;
+                entries_in_flight.push(self.propose_and_respond(batch_builder, reply_targets));
             }
         }
     }

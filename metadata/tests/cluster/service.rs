@@ -96,6 +96,21 @@ async fn duplicate_command_applies_once() {
     );
 }
 
+/// So many commands wait that each group has several entries in flight.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn burst_of_commands_is_committed() {
+    let cluster = Cluster::start().await;
+    let writer = &ObjectWriter::new(cluster.connect().await).await;
+    let put = async |number: u16| writer.put_object(&number.to_string(), number as u8).await;
+    futures::future::join_all((0..2000).map(put)).await;
+    for number in 0..2000_u16 {
+        assert_eq!(
+            writer.read_etag_byte(&number.to_string()).await,
+            Some(number as u8)
+        );
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_commands_share_log_entries() {
     let cluster = Cluster::start().await;
