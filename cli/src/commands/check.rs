@@ -199,6 +199,10 @@ fn format_failures_suffix(health: &ClusterHealth) -> String {
             "broken links",
             tenfour_report::links::describe_broken_links(&status.links),
         ),
+        (
+            "paused jobs",
+            status.jobs.settings.paused.iter().cloned().collect(),
+        ),
     ];
     let mut failures_suffix = String::new();
     for (label, names) in labeled_names.iter().filter(|(_, names)| !names.is_empty()) {

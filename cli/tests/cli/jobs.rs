@@ -69,6 +69,7 @@ fn jobs_are_restarted_paused_and_limited_and_status_shows_it() {
     run("job pause repair");
     assert!(status().contains("job repair is paused"), "{}", status());
     assert!(status().contains("repair: paused"), "{}", status());
+    assert!(run("status --check 0").contains("paused jobs: repair"));
     let (has_scrubbed, text) = run_tenfour(&cluster, "admin scrub");
     assert!(
         !has_scrubbed && text.contains("job resume repair"),
