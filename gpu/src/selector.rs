@@ -3,10 +3,10 @@
 //!
 //! The choice uses costs that were measured on this machine. The costs depend on the shard size,
 //! and on whether the stripe's memory is registered (pinned) with the CUDA driver.
-//!
-//! If some cores are idle, the selector picks the option with the lower latency. If all cores are
-//! already encoding, it picks the option that uses less CPU time. Offloading also takes CPU time,
+//! A stripe is offloaded if that saves a quarter of its CPU time, or is faster. If all cores are
+//! already encoding, latency does not count, and any saving is enough. Offloading takes CPU time too,
 //! because the CPU still copies the shards and computes their checksums.
+//!
 //!
 //! Invariant: no stripe is offloaded before the device has been measured, unless the policy is
 //! [`OffloadPolicy::Always`].
@@ -93,12 +93,11 @@ impl Costs {
         applicable_costs
             .max_by_key(|cost| cost.shard_bytes)
             .is_some_and(|cost| {
-                let device_cost = if is_cpu_saturated {
-                    cost.device_busy
+                if is_cpu_saturated {
+                    cost.device_busy < cost.cpu
                 } else {
-                    cost.device
-                };
-                device_cost < cost.cpu
+                    cost.device_busy * 4 <= cost.cpu * 3 || cost.device < cost.cpu
+                }
             })
     }
 
@@ -342,7 +341,8 @@ mod tests {
         let costs = Costs(vec![
             registered_encode_cost(4096, 4, 60, 10),
             registered_encode_cost(1 << 20, 600, 300, 200),
-            registered_encode_cost(65536, 40, 80, 15),
+            registered_encode_cost(65536, 40, 80, 35),
+            registered_encode_cost(256 << 10, 160, 240, 60),
         ]);
         let prefers_device = |shard_bytes, is_cpu_saturated| {
             costs.prefers_device(Operation::Encode, shard_bytes, true, is_cpu_saturated)
@@ -352,8 +352,9 @@ mod tests {
             [false, false, false, true]
         );
         assert_eq!(
-            [65536, (1 << 20) - 64, 1 << 20].map(|bytes| prefers_device(bytes, false)),
-            [false, false, true]
+            [65536, 256 << 10, 1 << 20].map(|bytes| prefers_device(bytes, false)),
+            [false, true, true],
+            "with idle cores, a slower device must be chosen if it saves much CPU time"
         );
         assert!(
             !costs.prefers_device(Operation::Encode, 1 << 20, false, true),
@@ -368,7 +369,7 @@ mod tests {
                 costs.min_offloaded_shard_bytes(true, true),
                 costs.min_offloaded_shard_bytes(true, false)
             ),
-            (Some(65536), Some(1 << 20))
+            (Some(65536), Some(256 << 10))
         );
         assert!(costs.to_string().ends_with(
             "other memory on an idle machine: CPU, other memory on a busy machine: CPU"
