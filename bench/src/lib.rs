@@ -3,12 +3,14 @@
 //! Start reading at [`BenchCommand`], which lists them. Each subcommand is implemented by the
 //! module of the same name.
 
+mod clients;
 mod cost;
 mod encode;
 mod encryption;
 mod fabric;
 mod floors;
 mod gateway;
+mod hardware;
 mod list;
 mod load;
 mod lone;
@@ -43,6 +45,12 @@ pub enum BenchCommand {
     /// Measure the basic operations that set a lower bound on a request's cost on this machine:
     /// round trips between threads, disk reads and flushes, copies and hashes.
     Floors(floors::FloorsArguments),
+    /// Test this machine's RDMA card and GPU: compare bytes on every hardware path, measure each
+    /// beside its floor, and write a report that can be attached to an issue. Needs no cluster.
+    Hardware(hardware::HardwareArguments),
+    /// Connect thousands of native clients of one user to a gateway, let each read an object, and
+    /// print the memory per client.
+    Clients(clients::ClientsArguments),
     /// Internal: the peer process of `fabric`.
     #[command(hide = true)]
     FabricPeer(fabric::PeerArguments),
@@ -80,6 +88,8 @@ impl BenchCommand {
             Self::Fabric(_) | Self::Floors(_) | Self::FabricPeer(_) | Self::ScaleReader(_) => 1,
             Self::S3(_)
             | Self::Rdma(_)
+            | Self::Hardware(_)
+            | Self::Clients(_)
             | Self::Train(_)
             | Self::Encode(_)
             | Self::Encryption(_)
@@ -92,8 +102,11 @@ impl BenchCommand {
     }
 }
 
-pub async fn run(command: BenchCommand) -> Result<()> {
+/// `version` identifies the build in reports.
+pub async fn run(command: BenchCommand, version: &str) -> Result<()> {
     match command {
+        BenchCommand::Hardware(arguments) => hardware::run(arguments, version).await,
+        BenchCommand::Clients(arguments) => clients::run(arguments).await,
         BenchCommand::S3(arguments) => s3::run(arguments).await,
         BenchCommand::Encode(arguments) => encode::run(&arguments),
         BenchCommand::Encryption(arguments) => encryption::run(arguments).await,

@@ -100,6 +100,17 @@ impl MeasuredProcesses {
         totals
     }
 
+    /// Returns the memory of the processes with one of these roles, or `None` if there are none.
+    pub fn memory_kib(&self, roles: &[&str]) -> Option<u64> {
+        let processes = self
+            .0
+            .iter()
+            .filter(|(role, _)| roles.contains(&role.as_str()));
+        processes
+            .filter_map(|(_, pid)| proportional_memory_kib(*pid))
+            .reduce(|sum, kib| sum + kib)
+    }
+
     /// Returns each role's peak resident memory in MiB, as the maximum over that role's processes.
     pub fn peak_rss_mib_by_role(&self) -> BTreeMap<String, u64> {
         let mut peaks = BTreeMap::new();
@@ -148,6 +159,13 @@ pub(super) fn context_switch_count(pid: u32) -> u64 {
             .sum()
     };
     statuses.map(sum_switch_counts).sum()
+}
+
+/// Returns a process's resident memory. A shared page counts in equal parts for those that map it.
+pub(super) fn proportional_memory_kib(pid: u32) -> Option<u64> {
+    let totals = std::fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).ok()?;
+    let line = totals.lines().find(|line| line.starts_with("Pss:"))?;
+    line.split_whitespace().nth(1)?.parse().ok()
 }
 
 pub(super) fn peak_rss_kib(pid: u32) -> Option<u64> {

@@ -7,3 +7,4 @@
 pub mod commands;
 pub mod demo;
 pub mod program;
+mod version;

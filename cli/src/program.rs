@@ -28,7 +28,7 @@ const EXIT_USAGE: u8 = 2;
 #[derive(Parser)]
 #[command(
     name = "tenfour",
-    version,
+    version = crate::version::text(),
     about,
     propagate_version = true,
     arg_required_else_help = true
@@ -171,13 +171,14 @@ fn run_command(command: Command, matches: &ArgMatches) -> Result<()> {
         Command::Demo(arguments) => process::run_on_new_runtime(core_count, demo::run(arguments)),
         Command::Bench(command) => process::run_on_new_runtime(
             command.worker_thread_count(core_count),
-            tenfour_bench::run(command),
+            tenfour_bench::run(command, crate::version::text()),
         ),
         Command::Generate(command) => generate::run(command, CliArguments::command()),
         Command::Config(command) => config::run(command),
         Command::Join(arguments) => process::run_on_new_runtime(1, join::run(arguments)),
+        // Leave half of the cores to the threads that write the log and apply it.
         Command::Meta(arguments) => {
-            process::run_on_new_runtime(core_count, process::meta::run(arguments))
+            process::run_on_new_runtime(core_count / 2, process::meta::run(arguments))
         }
         // Run the async runtime on half of the cores, and leave the rest to the storage threads.
         // Each disk has five storage threads.

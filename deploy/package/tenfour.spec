@@ -4,7 +4,7 @@ Release: 1
 Summary: Distributed, erasure-coded S3 object store
 License: Apache-2.0
 Requires: glibc >= %{glibc_}
-Requires: %{rdma_}
+Recommends: libibverbs librdmacm
 Requires(pre): shadow-utils
 AutoReqProv: no
 

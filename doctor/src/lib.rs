@@ -116,6 +116,15 @@ pub async fn run(arguments: DoctorArguments) -> Result<()> {
     }
 }
 
+/// Checks this host without reading any configuration, and returns the findings as text.
+pub fn describe_host() -> String {
+    let host_root = HostRoot::new(std::path::Path::new("/"));
+    let mut findings = run_host_checks(&host_root, &HostConfig::default(), dcb::read_dcb_settings);
+    findings.retain(|finding| finding.topic != "configuration");
+    findings.sort_by_key(|finding| finding.severity);
+    format_text(&findings)
+}
+
 /// Turns a failure to load the configuration files in /etc/tenfour into a finding. A permission
 /// error is reported as `Unchecked`, because it is expected unless `doctor` runs as the same user
 /// as the servers. Any other error is fatal, since it would also keep the servers from starting.

@@ -5,6 +5,8 @@ use super::finding::Finding;
 use super::roles::HostConfig;
 use super::root::HostRoot;
 use std::net::IpAddr;
+use std::path::Path;
+use tenfour_rdma::Provider;
 use tenfour_types::HostPort;
 
 const TOPIC: &str = "link";
@@ -25,11 +27,20 @@ pub fn check_links(
         return vec![no_device_finding(host_root, host_config.needs_rdma)];
     }
     let mut findings = Vec::new();
-    if !cfg!(feature = "verbs") {
-        let text = "this host has RDMA devices, but this binary was built without the `verbs` feature and cannot use them";
-        findings
-            .push(Finding::warning(TOPIC, text).with_fix("cargo build --release --features verbs"));
+    // The libraries read the real `/sys`, so they can be asked only about this host.
+    if host_root.path("") == Path::new("/")
+        && let Err(reason) = Provider::Verbs.check_available()
+    {
+        let mut finding =
+            Finding::fatal(TOPIC, format!("the RDMA devices cannot be used: {reason}"));
+        if host_root.exists("etc/debian_version") {
+            finding = finding.with_fix("apt-get install libibverbs1 librdmacm1 ibverbs-providers");
+        } else if host_root.exists("etc/redhat-release") {
+            finding = finding.with_fix("dnf install libibverbs librdmacm");
+        }
+        findings.push(finding);
     }
+
     // The RDMA libraries find devices through these sysfs files, which the kernel modules create.
     for (sysfs_file, module) in [
         ("sys/class/infiniband_verbs/abi_version", "ib_uverbs"),

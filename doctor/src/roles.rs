@@ -288,7 +288,8 @@ impl ProcessRequirements for GatewayFile {
                 .collect(),
             memory_bytes: self.pool.0 + self.cache.0 + client_memory_bytes,
             rdma_registered_bytes: self.pool.0 + client_memory_bytes,
-            file_descriptor_count: (self.connections_max + CONNECTION_DESCRIPTORS) as u64,
+            file_descriptor_count: (self.required_descriptor_count() + CONNECTION_DESCRIPTORS)
+                as u64,
             ..Role::default()
         }
     }

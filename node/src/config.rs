@@ -17,8 +17,8 @@ pub const DIRECT_READ_BYTES_DEFAULT: usize = 256 << 20;
 /// Minimum size of the memory for direct reads. Applies to `NodeConfig::client_bytes`, and to
 /// `NodeConfig::client_dc_bytes` unless that is 0.
 pub const DIRECT_READ_BYTES_MIN: usize = 16 << 20;
-/// Maximum number of connections to each listener for direct reads.
-pub const DIRECT_READ_CONNECTIONS_MAX: usize = 2048;
+/// Default for `NodeConfig::client_connections_max`.
+const DIRECT_READ_CONNECTIONS_DEFAULT: usize = 2048;
 /// Default size of a segment file. Each disk stores its shards in segment files.
 pub const SEGMENT_BYTES_DEFAULT: u32 = 64 << 20;
 
@@ -157,6 +157,8 @@ pub struct NodeConfig {
     /// Size of the registered memory for direct reads. If `client_listen` has a shared-memory
     /// (`shm`) endpoint, half of this memory is set aside to give each `shm` client its own pool.
     pub client_bytes: usize,
+    /// Maximum number of connections to each listener for direct reads.
+    pub client_connections_max: usize,
     /// Size of the registered memory for direct reads over the RDMA dynamically connected (DC)
     /// transport; 0 disables that transport.
     pub client_dc_bytes: usize,
@@ -207,6 +209,7 @@ impl NodeConfig {
             slots_per_peer: STAGING_SLOTS_PER_PEER,
             client_listen: Vec::new(),
             client_bytes: DIRECT_READ_BYTES_DEFAULT,
+            client_connections_max: DIRECT_READ_CONNECTIONS_DEFAULT,
             client_dc_bytes: 0,
             segment_bytes: SEGMENT_BYTES_DEFAULT,
             missing_disk_timeout: Duration::from_millis(NODE_OUT_AFTER_MS),

@@ -57,7 +57,7 @@ async fn probe_forever(config: &NodeConfig, metadata: &Metadata, domain: &Domain
         will_store: false,
     };
     let mut probed_nodes: BTreeMap<NodeId, ProbedNode> = BTreeMap::new();
-    let mut had_broken_links = false;
+    let mut had_news = false;
     for round in 0.. {
         let map = metadata.map();
         let window = window_of(&map, config.node, round / ROUNDS_PER_WINDOW);
@@ -98,10 +98,11 @@ async fn probe_forever(config: &NodeConfig, metadata: &Metadata, domain: &Domain
             unreachable_nodes: failed_nodes.map(|(id, _)| *id).collect(),
             unreachable_replicas: metadata.unreachable_replicas(),
             clock_ms: UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64,
+            notices: tenfour_rdma::notices::current(),
         };
-        // A node with working links sends nothing, except once to withdraw its last report.
-        let has_broken_links = report.has_broken_links();
-        if (std::mem::replace(&mut had_broken_links, has_broken_links) || has_broken_links)
+        // A node with nothing to report sends nothing, except once to withdraw its last report.
+        let has_news = report.has_broken_links() || !report.notices.is_empty();
+        if (std::mem::replace(&mut had_news, has_news) || has_news)
             && let Err(error) = metadata
                 .report_links(Reporter::Node(config.node), report)
                 .await

@@ -26,9 +26,9 @@ pub(crate) const SEND_QUEUE_OPERATIONS_MAX: usize = 128;
 pub(crate) const RECEIVE_QUEUE_ENTRIES_MAX: usize = 256;
 /// Maximum concurrent grants per connection.
 pub(crate) const GRANTS_MAX: usize = 4096;
-/// Maximum number of connections per domain. Further connections are rejected. A gateway has one
-/// connection per storage node, and briefly two while it replaces a connection.
-pub(crate) const CONNECTIONS_MAX: usize = 4096;
+/// Default for [`DomainConfig::max_connections`]. A gateway has one connection per storage node, and
+/// briefly two while it replaces a connection.
+const CONNECTIONS_MAX: usize = 4096;
 /// Maximum number of incoming connections per listener that are still in their handshake or are
 /// waiting for `accept`.
 pub(crate) const PENDING_CONNECTIONS_MAX: usize = 256;
@@ -58,6 +58,8 @@ pub struct DomainConfig {
     /// - A WRITE's source buffer must be exclusively owned, and cannot be sent a second time.
     /// - The peer cannot be granted READ access.
     pub allows_payload_encryption: bool,
+    /// Further connections are rejected.
+    pub max_connections: usize,
     /// Timeouts and other settings that have sensible defaults.
     pub tunables: Tunables,
 }
@@ -86,6 +88,7 @@ impl DomainConfig {
             pool_bytes,
             encryption,
             allows_payload_encryption,
+            max_connections: CONNECTIONS_MAX,
             tunables,
         }
     }

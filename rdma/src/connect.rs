@@ -7,9 +7,9 @@ use crate::connection::Connection;
 use crate::domain::Domain;
 use crate::link::Link;
 use crate::rails::order_endpoints_for_connect;
-#[cfg(feature = "verbs")]
 use crate::verbs;
 use crate::{AdvertisedEndpoint, ConnectError, Endpoint, shm, tcp};
+use crate::{Provider, notices};
 use tenfour_types::Scaled;
 use tokio::time::timeout;
 
@@ -31,12 +31,22 @@ impl Domain {
         let usable_endpoints = parsed_endpoints.filter(|advertised| {
             advertised.is_reachable() && self.supports(advertised.endpoint.provider())
         });
-        order_endpoints_for_connect(
-            usable_endpoints
-                .map(|advertised| advertised.endpoint)
-                .collect(),
-            start_index,
-        )
+        let endpoints: Vec<_> = usable_endpoints
+            .map(|advertised| advertised.endpoint)
+            .collect();
+        let offers = |provider| {
+            endpoints
+                .iter()
+                .any(|endpoint| endpoint.provider() == provider)
+        };
+        if self.supports(Provider::Verbs)
+            && offers(Provider::Tcp)
+            && !offers(Provider::Verbs)
+            && !offers(Provider::Shm)
+        {
+            notices::explain_peer_fallback("a node does not listen on an RDMA device");
+        }
+        order_endpoints_for_connect(endpoints, start_index)
     }
 
     /// Connects to the peer, authenticates with the cluster's shared key, and waits for the peer to
@@ -74,7 +84,13 @@ impl Domain {
             }
             result
         });
-        connect_future.await.map_err(|_| ConnectError::Timeout)?
+        let result = connect_future.await.unwrap_or(Err(ConnectError::Timeout));
+        if let (Provider::Verbs, Err(error)) = (peer_endpoint.provider(), &result) {
+            notices::explain_peer_fallback(format_args!(
+                "connecting to {peer_endpoint} failed: {error}"
+            ));
+        }
+        result
     }
 
     async fn connect_to_address(
@@ -89,18 +105,10 @@ impl Domain {
             Endpoint::Tcp(address) => {
                 Link::Tcp(tcp::connect(local_end, *address, private_data).await?)
             }
-            #[cfg(feature = "verbs")]
             Endpoint::Verbs(address) => Link::Verbs(
                 verbs::connect(local_end, self.devices()?, *address, private_data).await?,
             ),
-            // The next two cases cannot occur. A domain never has a provider that was not compiled
-            // in, and the caller has already resolved host names.
-            #[cfg(not(feature = "verbs"))]
-            Endpoint::Verbs(_) => {
-                return Err(ConnectError::WrongProvider {
-                    endpoint: peer_endpoint.provider(),
-                });
-            }
+            // The caller has already resolved host names.
             Endpoint::TcpHost(_) | Endpoint::VerbsHost(_) => {
                 return Err(ConnectError::Io(std::io::ErrorKind::InvalidInput.into()));
             }

@@ -55,7 +55,7 @@ impl Connection {
         }
     }
 
-    #[cfg(all(test, feature = "verbs"))]
+    #[cfg(test)]
     pub(crate) fn link(&self) -> &Link {
         &self.open_link.link
     }
@@ -108,6 +108,22 @@ impl Connection {
         self.count_zero_copy_grant(source.adopted_memory(), grant.remote());
         link.schedule_grant_expiry(ttl);
         Ok(grant)
+    }
+
+    /// Like [`Connection::grant_read`], for a range of gigabytes. On `verbs`, registering it takes
+    /// seconds, so that runs on a blocking thread.
+    pub async fn grant_large_read(
+        &self,
+        source: Frozen,
+        range: Range<usize>,
+        ttl: Duration,
+    ) -> Result<ReadGrant, GrantError> {
+        if self.provider() != Provider::Verbs {
+            return self.grant_read(source, range, ttl);
+        }
+        let connection = self.clone();
+        let grant = tokio::task::spawn_blocking(move || connection.grant_read(source, range, ttl));
+        grant.await.map_err(|_| GrantError::Disconnected)?
     }
 
     /// Allows the peer to READ exactly this range of GPU memory. Requires an unencrypted `verbs`
@@ -447,9 +463,7 @@ impl Connection {
                 open_link: self.open_link.clone(),
                 sequence_number,
             }),
-            Link::Tcp(_) => None,
-            #[cfg(feature = "verbs")]
-            Link::Verbs(_) => None,
+            Link::Tcp(_) | Link::Verbs(_) => None,
         }
     }
 

@@ -9,12 +9,11 @@
 //! An `shm` peer maps the pool into its own process. The `shm` module describes what that peer can
 //! see. Use a separate domain for peers that must not see the pool's contents.
 
-use crate::config::{CONNECTIONS_MAX, DomainConfig};
+use crate::config::DomainConfig;
 use crate::link::{Link, WeakLink};
 use crate::local::LocalEnd;
 use crate::memory::Pool;
 use crate::{ConnectError, ConnectionError, OpenError, OperationError, Provider};
-#[cfg(feature = "verbs")]
 use crate::{rails::Rails, verbs};
 use parking_lot::Mutex;
 use std::fmt;
@@ -35,7 +34,6 @@ pub struct Domain {
 struct DomainState {
     /// The RDMA devices with which the pool is registered. They must be dropped before the pool.
     /// This field is therefore declared before `local_end`, which owns the pool.
-    #[cfg(feature = "verbs")]
     devices: Option<Arc<verbs::DeviceSet>>,
     local_end: LocalEnd,
     link_registry: Mutex<LinkRegistry>,
@@ -65,7 +63,6 @@ impl Domain {
             source,
         })?;
         let state = Arc::new(DomainState {
-            #[cfg(feature = "verbs")]
             devices: open_devices(&config, &pool)?,
             local_end: LocalEnd { config, pool },
             link_registry: Mutex::default(),
@@ -107,6 +104,11 @@ impl Domain {
                     providers = ?optional_providers,
                     "failed to open the fabric with its optional transports; retrying without them"
                 );
+                if optional_providers.contains(&Provider::Verbs) {
+                    crate::notices::explain_unused_device(format_args!(
+                        "it could not be opened: {error}"
+                    ));
+                }
                 Self::open(fallback_config)
             }
             result => result,
@@ -133,7 +135,6 @@ impl Domain {
     }
 
     /// Returns the domain's RDMA devices, or an error if it does not use `verbs`.
-    #[cfg(feature = "verbs")]
     pub(crate) fn devices(&self) -> std::io::Result<&Arc<verbs::DeviceSet>> {
         self.state
             .devices
@@ -141,15 +142,16 @@ impl Domain {
             .ok_or_else(|| std::io::ErrorKind::Unsupported.into())
     }
 
-    /// Reserves capacity for one connection. Fails if the domain would exceed `CONNECTIONS_MAX`.
+    /// Reserves capacity for one connection. Fails if the domain would exceed its limit.
     pub(crate) fn reserve_connection(&self) -> Result<ConnectionReservation, ConnectError> {
+        let max_connections = self.local_end().config.max_connections;
         let mut link_registry = self.state.link_registry.lock();
-        if link_registry.links.len() + link_registry.connecting_count >= CONNECTIONS_MAX {
+        if link_registry.links.len() + link_registry.connecting_count >= max_connections {
             link_registry
                 .links
                 .retain(|weak_link| weak_link.upgrade().is_some());
         }
-        if link_registry.links.len() + link_registry.connecting_count >= CONNECTIONS_MAX {
+        if link_registry.links.len() + link_registry.connecting_count >= max_connections {
             return Err(ConnectError::TooMany);
         }
         link_registry.connecting_count += 1;
@@ -163,7 +165,6 @@ impl Domain {
 /// NUMA nodes nearest to the RDMA devices.
 fn create_pool(config: &DomainConfig) -> std::io::Result<Pool> {
     let pool_name = format!("tenfour-{}", config.name);
-    #[cfg(feature = "verbs")]
     if config.providers.contains(&Provider::Verbs) {
         let numa_nodes = Rails::discover().nearest_numa_nodes();
         return match config.providers.contains(&Provider::Shm) {
@@ -175,7 +176,6 @@ fn create_pool(config: &DomainConfig) -> std::io::Result<Pool> {
 }
 
 /// Registers the pool with the machine's RDMA devices, if `verbs` is configured.
-#[cfg(feature = "verbs")]
 fn open_devices(
     config: &DomainConfig,
     pool: &Pool,

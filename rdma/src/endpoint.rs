@@ -211,24 +211,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn opening_verbs_without_the_feature_explains_how_to_build() {
-        if cfg!(feature = "verbs") {
-            return;
-        }
-        let config = crate::DomainConfig::new(
-            Provider::Verbs,
-            "test",
-            crate::ClusterKey::generate(),
-            1 << 20,
-        );
-        let error = crate::Domain::open(config).unwrap_err();
-        assert!(
-            error.to_string().contains("build with --features verbs"),
-            "{error}"
-        );
-    }
-
-    #[test]
     fn endpoints_round_trip() {
         for text in [
             "shm:/run/tenfour/fabric.sock",

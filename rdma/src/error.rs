@@ -92,6 +92,9 @@ pub enum ConnectionError {
     /// The peer's process died or the network to it broke.
     #[error("connection to the peer was lost")]
     PeerGone,
+    /// This host's RDMA device failed or was removed, or its port is down.
+    #[error("the local RDMA device failed, or its port is down")]
+    LocalDevice,
     /// One of this end's operations failed.
     #[error("operation failed: {0}")]
     Operation(OperationError),
@@ -175,7 +178,7 @@ pub enum OpenError {
          limit with ulimit -l)"
     )]
     Device { bytes: usize, source: io::Error },
-    /// This build does not include the provider, or the machine has no device for it.
+    /// The machine lacks the device or the libraries that the provider needs.
     #[error(transparent)]
     Unavailable(#[from] Unavailable),
 }

@@ -11,16 +11,10 @@ use crate::handshake::{HELLO_BYTES_MAX, accept_session, initiate_session, read_f
 use crate::setup::{Role, SETUP_BYTES, SIGNED_BYTES, SetupMessage, mac};
 use crate::shm::descriptor::{DESCRIPTOR_BYTES, Descriptor};
 use crate::tcp::frame::{Frame, HEADER_BYTES};
+use crate::verbs::message;
 use crate::{AdvertisedEndpoint, ClusterKey, Endpoint};
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
-
-/// The message codec of the `verbs` transport. It does no I/O, so it can be fuzzed in builds
-/// without the `verbs` feature.
-#[path = "verbs/message.rs"]
-#[cfg_attr(feature = "verbs", allow(clippy::duplicate_mod))] // With `verbs`, the provider includes the same file.
-#[allow(dead_code, reason = "only its codecs are used here")]
-mod message;
 
 /// Checks that `verbs` message headers and greetings re-encode to the bytes that they were decoded
 /// from. A greeting is the payload that each end passes to the RDMA connection manager when

@@ -17,8 +17,8 @@
 //! - An operation owns its memory until it completes. Dropping a future stops the wait, but never
 //!   cancels a transfer.
 //!
-//! There are three providers: `shm` for processes on one host, `verbs` for RDMA devices (cargo
-//! feature `verbs`), and `tcp` for everything else. They all use `engine`, and all pass the tests
+//! There are three providers: `shm` for processes on one host, `verbs` for RDMA devices,
+//! and `tcp` for everything else. They all use `engine`, and all pass the tests
 //! in `tests/rdma/conformance.rs`. Each provider's module documents its wire format, and which
 //! access checks it can and cannot enforce.
 //!
@@ -46,6 +46,7 @@ mod link;
 mod listener;
 mod local;
 mod memory;
+pub mod notices;
 mod numa;
 mod port;
 mod rails;
@@ -54,7 +55,6 @@ mod selection;
 mod setup;
 mod shm;
 mod tcp;
-#[cfg(feature = "verbs")]
 mod verbs;
 mod wire;
 
@@ -78,8 +78,6 @@ pub use error::{
     AcceptError, ConnectError, ConnectionError, GrantError, ListenError, OpenError, OperationError,
     WriteGrantError,
 };
-#[cfg(not(feature = "verbs"))]
-pub use foreign::absent::{ExposedMemory, ForeignCompletion, ForeignDomain, ForeignPair};
 pub use foreign::{
     DcTarget, ForeignConfig, ForeignError, PeerAccess, QueuePairAddress, ReceivedImmediate,
     RemoteAddress,
@@ -97,7 +95,8 @@ pub use rails::sort_nearest_first;
 pub use selection::{Fabric, FabricConfigError, ListenEndpoint, all_and_optional_providers};
 pub use tcp::{configure_socket, listen_on_tcp};
 pub use tenfour_types::Remote;
-#[cfg(feature = "verbs")]
-pub use verbs::foreign::{ExposedMemory, ForeignCompletion, ForeignDomain, ForeignPair};
+pub use verbs::foreign::{
+    ExposedMemory, ForeignCompletion, ForeignDomain, ForeignPair, LocalDcTarget,
+};
 pub use wire::stream::{Opener, Sealer};
 pub use wire::{EncryptionOffer, PlainTextRejected};

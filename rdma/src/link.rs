@@ -6,7 +6,6 @@ use crate::engine::send_queue::{CompletionSender, Operation};
 use crate::memory::AdoptedMemory;
 use crate::shm::ShmLink;
 use crate::tcp::TcpLink;
-#[cfg(feature = "verbs")]
 use crate::verbs::VerbsLink;
 use crate::{ConnectionError, GrantError, OperationError, Provider};
 use std::os::fd::BorrowedFd;
@@ -18,7 +17,6 @@ use std::time::Duration;
 pub(crate) enum Link {
     Shm(Arc<ShmLink>),
     Tcp(Arc<TcpLink>),
-    #[cfg(feature = "verbs")]
     Verbs(Arc<VerbsLink>),
 }
 
@@ -27,7 +25,6 @@ impl Link {
         match self {
             Self::Shm(_) => Provider::Shm,
             Self::Tcp(_) => Provider::Tcp,
-            #[cfg(feature = "verbs")]
             Self::Verbs(_) => Provider::Verbs,
         }
     }
@@ -37,7 +34,6 @@ impl Link {
         match self {
             Self::Shm(link) => link.liveness_fd(),
             Self::Tcp(link) => link.liveness_fd(),
-            #[cfg(feature = "verbs")]
             Self::Verbs(link) => link.liveness_fd(),
         }
     }
@@ -46,7 +42,6 @@ impl Link {
         match self {
             Self::Shm(link) => &link.queue_pair,
             Self::Tcp(link) => &link.queue_pair,
-            #[cfg(feature = "verbs")]
             Self::Verbs(link) => &link.pair,
         }
     }
@@ -56,11 +51,8 @@ impl Link {
     pub(crate) fn request_completion(&self, sequence_number: u64) {
         match self {
             Self::Shm(link) => link.request_completion(sequence_number),
-            // TCP delivers completions without being asked.
-            Self::Tcp(_) => {}
-            // An RDMA device also delivers completions without being asked.
-            #[cfg(feature = "verbs")]
-            Self::Verbs(_) => {}
+            // These deliver completions without being asked.
+            Self::Tcp(_) | Self::Verbs(_) => {}
         }
     }
 
@@ -71,7 +63,6 @@ impl Link {
         match self {
             Self::Shm(link) => link.post(operations),
             Self::Tcp(link) => link.post(operations),
-            #[cfg(feature = "verbs")]
             Self::Verbs(link) => link.post(operations),
         }
     }
@@ -80,7 +71,6 @@ impl Link {
         match self {
             Self::Shm(link) => link.fail(reason, oldest_operation_error),
             Self::Tcp(link) => link.fail(reason, oldest_operation_error, None),
-            #[cfg(feature = "verbs")]
             Self::Verbs(link) => link.fail(reason, oldest_operation_error),
         }
     }
@@ -91,16 +81,11 @@ impl Link {
     ///
     /// `adopted_memory` is `None` if the range is in the registered memory pool. Otherwise it is
     /// the application-owned (adopted) memory that contains the range.
-    #[cfg_attr(
-        not(feature = "verbs"),
-        allow(unused_variables, clippy::needless_pass_by_value)
-    )]
     pub(crate) fn key_allocator(
         &self,
         adopted_memory: Option<Arc<AdoptedMemory>>,
     ) -> impl FnOnce(u64, u32, AccessRight) -> Result<GrantKeySource, GrantError> {
         move |address, size_bytes, access_right| match self {
-            #[cfg(feature = "verbs")]
             Self::Verbs(link) => {
                 link.open_window(address, size_bytes, access_right, adopted_memory)
             }
@@ -110,15 +95,10 @@ impl Link {
 
     /// Registers adopted memory with the RDMA device, before an operation uses it. Does nothing on
     /// `shm` and `tcp`.
-    #[cfg_attr(
-        not(feature = "verbs"),
-        allow(unused_variables, clippy::unnecessary_wraps)
-    )]
     pub(crate) fn register_host_memory(
         &self,
         adopted_memory: Option<&Arc<AdoptedMemory>>,
     ) -> Result<(), OperationError> {
-        #[cfg(feature = "verbs")]
         if let (Self::Verbs(link), Some(adopted_memory)) = (self, adopted_memory) {
             return link.register_adopted_memory(adopted_memory);
         }
@@ -127,9 +107,7 @@ impl Link {
 
     /// Schedules a grant's revocation after `ttl`. Only `verbs` needs this, because the RDMA device
     /// knows nothing of expiry times. The other providers check the expiry at each access.
-    #[cfg_attr(not(feature = "verbs"), allow(unused_variables))]
     pub(crate) fn schedule_grant_expiry(&self, ttl: Duration) {
-        #[cfg(feature = "verbs")]
         if let Self::Verbs(link) = self {
             link.schedule_grant_expiry(ttl);
         }
@@ -139,7 +117,6 @@ impl Link {
         match self {
             Self::Shm(link) => link.shutdown.wait().await,
             Self::Tcp(link) => link.shutdown.wait().await,
-            #[cfg(feature = "verbs")]
             Self::Verbs(link) => link.shutdown.wait().await,
         }
     }
@@ -148,7 +125,6 @@ impl Link {
         match self {
             Self::Shm(link) => WeakLink::Shm(Arc::downgrade(link)),
             Self::Tcp(link) => WeakLink::Tcp(Arc::downgrade(link)),
-            #[cfg(feature = "verbs")]
             Self::Verbs(link) => WeakLink::Verbs(Arc::downgrade(link)),
         }
     }
@@ -159,7 +135,6 @@ impl Link {
 pub(crate) enum WeakLink {
     Shm(Weak<ShmLink>),
     Tcp(Weak<TcpLink>),
-    #[cfg(feature = "verbs")]
     Verbs(Weak<VerbsLink>),
 }
 
@@ -168,7 +143,6 @@ impl WeakLink {
         match self {
             Self::Shm(link) => link.upgrade().map(Link::Shm),
             Self::Tcp(link) => link.upgrade().map(Link::Tcp),
-            #[cfg(feature = "verbs")]
             Self::Verbs(link) => link.upgrade().map(Link::Verbs),
         }
     }

@@ -15,7 +15,6 @@ use crate::handshake::{Session, accept_session};
 use crate::link::Link;
 use crate::local::LocalEnd;
 use crate::setup::{SetupKind, SetupMessage};
-#[cfg(feature = "verbs")]
 use crate::verbs;
 use crate::{
     AcceptError, ClusterKey, ConnectError, Endpoint, HandshakeError, ListenEndpoint, ListenError,
@@ -57,6 +56,15 @@ impl Domain {
             match self.listen(endpoint).await {
                 Ok(listener) => listeners.push(listener),
                 Err(error) if !required => {
+                    if endpoint.provider() == Provider::Verbs {
+                        let cause = match &error {
+                            ListenError::Io { source, .. } => source.to_string(),
+                            error => error.to_string(),
+                        };
+                        crate::notices::explain_unused_device(format_args!(
+                            "a listen address is not one of the device's, or cannot be used ({cause})"
+                        ));
+                    }
                     tracing::info!(%endpoint, %error, "failed to listen on an optional fabric endpoint; continuing with the \
                          other endpoints");
                 }
@@ -127,7 +135,6 @@ impl Listener {
                 Endpoint::Tcp(listener.local_addr().map_err(to_listen_error)?)
             }
             ListenSocket::Shm(..) => listen_endpoint.clone(),
-            #[cfg(feature = "verbs")]
             ListenSocket::Verbs(listener) => Endpoint::Verbs(listener.local_address()),
         });
         let (incoming_tx, incoming_rx) = mpsc::channel(PENDING_CONNECTIONS_MAX);
@@ -165,7 +172,6 @@ impl fmt::Debug for Listener {
 enum ListenSocket {
     Shm(UnixListener, PathBuf),
     Tcp(TcpListener),
-    #[cfg(feature = "verbs")]
     Verbs(verbs::VerbsListener),
 }
 
@@ -177,16 +183,12 @@ impl ListenSocket {
         match listen_endpoint {
             Endpoint::Shm(path) => Ok(Self::Shm(shm::bind_socket(path)?, path.clone())),
             Endpoint::Tcp(address) => Ok(Self::Tcp(crate::tcp::listen_on_tcp(*address)?)),
-            #[cfg(feature = "verbs")]
             Endpoint::Verbs(address) => Ok(Self::Verbs(verbs::VerbsListener::bind(
                 domain.devices()?.clone(),
                 *address,
                 PENDING_CONNECTIONS_MAX,
             )?)),
-            // The next two arms are unreachable. The caller has already resolved host names, and
-            // has rejected providers that are not compiled in.
-            #[cfg(not(feature = "verbs"))]
-            Endpoint::Verbs(_) => Err(io::ErrorKind::Unsupported.into()),
+            // The caller has already resolved host names.
             Endpoint::TcpHost(_) | Endpoint::VerbsHost(_) => {
                 Err(io::ErrorKind::InvalidInput.into())
             }
@@ -206,7 +208,6 @@ impl Drop for ListenSocket {
 enum UnauthenticatedStream {
     Shm(UnixStream),
     Tcp(TcpStream),
-    #[cfg(feature = "verbs")]
     Verbs(verbs::ConnectRequest),
 }
 
@@ -215,7 +216,6 @@ impl UnauthenticatedStream {
         match self {
             Self::Shm(_) => Provider::Shm,
             Self::Tcp(_) => Provider::Tcp,
-            #[cfg(feature = "verbs")]
             Self::Verbs(_) => Provider::Verbs,
         }
     }
@@ -249,7 +249,6 @@ async fn accept_loop(
                 .accept()
                 .await
                 .map(|(stream, _)| UnauthenticatedStream::Tcp(stream)),
-            #[cfg(feature = "verbs")]
             ListenSocket::Verbs(listener) => {
                 listener.accept().await.map(UnauthenticatedStream::Verbs)
             }
@@ -334,7 +333,6 @@ async fn authenticate_and_read_request(
                 AuthenticatedStream::Shm(stream, setup_fds),
             )
         }
-        #[cfg(feature = "verbs")]
         UnauthenticatedStream::Verbs(connect_request) => {
             let (session, setup_request, pending_connection) = verbs::accept_and_authenticate(
                 domain.local_end(),
@@ -369,7 +367,6 @@ async fn authenticate_and_read_request(
 enum AuthenticatedStream {
     Shm(UnixStream, shm::SetupFds),
     Tcp(tcp::PendingConnection),
-    #[cfg(feature = "verbs")]
     Verbs(verbs::PendingConnection),
 }
 
@@ -390,7 +387,6 @@ impl AuthenticatedStream {
             Self::Shm(stream, _) => {
                 shm::send_rejection(&stream, &build_rejection(Provider::Shm), session_key).await
             }
-            #[cfg(feature = "verbs")]
             Self::Verbs(mut pending_connection) => {
                 verbs::write_setup_response(
                     &mut pending_connection,
@@ -481,7 +477,6 @@ impl IncomingConnection {
                     )
                     .await?,
                 ),
-                #[cfg(feature = "verbs")]
                 AuthenticatedStream::Verbs(pending_connection) => Link::Verbs(
                     verbs::accept_setup_request(
                         local_end,

@@ -109,7 +109,6 @@ impl NumaTopology {
 
     /// Returns the CPUs of a NUMA node that the process may use, or `None` if the process can run
     /// on only one node.
-    #[cfg(feature = "verbs")]
     pub(crate) fn cpus_of_node(&self, node_id: usize) -> Option<&[usize]> {
         let matching_node = self.nodes.iter().find(|node| node.id == node_id);
         matching_node

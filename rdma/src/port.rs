@@ -1,8 +1,7 @@
 //! The ports of a host's RDMA devices, read from `/sys/class/infiniband` (see the kernel's
 //! Documentation/ABI/stable/sysfs-class-infiniband).
 //!
-//! Tests can substitute another root directory for `/`. This module needs neither libibverbs nor
-//! the `verbs` feature.
+//! Tests can substitute another root directory for `/`. This module does not need libibverbs.
 
 use std::fs;
 use std::net::{IpAddr, Ipv6Addr};

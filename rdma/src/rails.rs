@@ -36,7 +36,6 @@ struct Rail {
     name: String,
     addresses: Vec<IpAddr>,
     is_active: bool,
-    #[cfg_attr(not(feature = "verbs"), allow(dead_code))]
     // Used to choose the NUMA nodes for the registered memory pool.
     numa_node: Option<usize>,
     numa_distance: u32,
@@ -128,7 +127,6 @@ impl Rails {
     }
 
     /// Returns the NUMA nodes of the active ports closest to this process.
-    #[cfg(feature = "verbs")]
     pub(crate) fn nearest_numa_nodes(&self) -> Vec<usize> {
         let active_rails = || self.rails.iter().filter(|rail| rail.is_active);
         let min_distance = active_rails().map(|rail| rail.numa_distance).min();
@@ -323,7 +321,6 @@ mod tests {
                 [peer_endpoints[1], peer_endpoints[0]]
             );
         }
-        #[cfg(feature = "verbs")]
         assert_eq!(
             [&[1][..], &[3], &[0, 3]].map(|cpus| mock_rails(cpus).nearest_numa_nodes()),
             [vec![0], vec![1], vec![0, 1]]

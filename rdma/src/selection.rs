@@ -5,6 +5,7 @@
 //! Invariant: if the setting names a provider, only that provider is used. A [`Fabric`] never
 //! silently falls back to another provider.
 
+use crate::notices;
 use crate::rails::Rails;
 use crate::{Endpoint, Provider, Unavailable};
 use std::fmt;
@@ -109,22 +110,15 @@ pub fn all_and_optional_providers(endpoints: &[ListenEndpoint]) -> (Vec<Provider
 }
 
 impl Provider {
-    /// Checks that this build includes the provider and that this machine can run it. Probes for
+    /// Checks that this machine can run the provider. Probes for
     /// devices on every call.
     pub fn check_available(self) -> Result<(), Unavailable> {
         match self {
             Self::Shm | Self::Tcp => Ok(()),
-            #[cfg(feature = "verbs")]
             Self::Verbs => crate::verbs::available(),
-            #[cfg(not(feature = "verbs"))]
-            Self::Verbs => Err(Unavailable::new(NO_VERBS_MESSAGE)),
         }
     }
 }
-
-#[cfg(not(feature = "verbs"))]
-const NO_VERBS_MESSAGE: &str = "this build has no verbs support: build with --features verbs (needs libibverbs-dev, \
-     librdmacm-dev, pkg-config and libclang)";
 
 impl Fabric {
     /// Returns the providers that this process uses, in order of preference. With `auto`,
@@ -132,7 +126,14 @@ impl Fabric {
     pub fn providers(self) -> Result<Vec<Provider>, FabricConfigError> {
         match self {
             Self::Only(provider) => match provider.check_available() {
-                Ok(()) => Ok(vec![provider]),
+                Ok(()) => {
+                    if provider != Provider::Verbs {
+                        notices::explain_unused_device(format_args!(
+                            "the configuration has fabric = {provider}"
+                        ));
+                    }
+                    Ok(vec![provider])
+                }
                 Err(reason) => Err(FabricConfigError::Unavailable { provider, reason }),
             },
             Self::Auto => Ok(PROVIDER_PREFERENCE
@@ -225,6 +226,7 @@ fn check_and_log_availability(provider: Provider) -> bool {
         Ok(()) => true,
         Err(reason) => {
             tracing::info!(%provider, %reason, "fabric = auto: skipping a transport that is not available on this host");
+            notices::explain_unused_device(reason);
             false
         }
     }

@@ -35,22 +35,51 @@ pub fn broken_links(links: &LinkStatus) -> Vec<(String, String)> {
 
 /// Returns one line for each process that others cannot reach.
 pub fn describe_broken_links(links: &LinkStatus) -> Vec<String> {
-    const SOURCES_LISTED_MAX: usize = 6;
     let mut sources_by_target: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for (source, target) in broken_links(links) {
         sources_by_target.entry(target).or_default().push(source);
     }
-    let describe = |(target, mut sources): (String, Vec<String>)| {
-        if sources.len() > SOURCES_LISTED_MAX {
-            let unlisted_count = sources.split_off(SOURCES_LISTED_MAX).len();
-            sources.push(format!("{unlisted_count} more"));
-        }
+    let describe = |(target, sources): (String, Vec<String>)| {
         format!(
             "{target} is running, but cannot be reached from {}",
-            sources.join(", ")
+            list_processes(sources)
         )
     };
     sources_by_target.into_iter().map(describe).collect()
+}
+
+fn list_processes(mut names: Vec<String>) -> String {
+    const LISTED_MAX: usize = 6;
+    if names.len() > LISTED_MAX {
+        let unlisted_count = names.split_off(LISTED_MAX).len();
+        names.push(format!("{unlisted_count} more"));
+    }
+    names.join(", ")
+}
+
+/// Returns one line for each of the processes' warnings, or for each of their other notices.
+pub fn describe_notices(links: &LinkStatus, are_warnings: bool) -> impl Iterator<Item = String> {
+    let notices = links
+        .notices
+        .iter()
+        .filter(move |(notice, _)| notice.is_warning == are_warnings);
+    notices.map(|(notice, reporters)| {
+        format!(
+            "on {}, {}",
+            list_processes(reporters.iter().map(Reporter::to_string).collect()),
+            notice.text
+        )
+    })
+}
+
+pub fn notices_json(links: &LinkStatus) -> Value {
+    let notices = links.notices.iter();
+    notices
+        .map(|(notice, reporters)| {
+            let processes: Vec<_> = reporters.iter().map(Reporter::to_string).collect();
+            json!({ "text": notice.text, "warning": notice.is_warning, "processes": processes })
+        })
+        .collect()
 }
 
 /// Returns one line for each process whose clock is wrong.

@@ -153,6 +153,7 @@ impl Overview {
             "metadata_groups": health_per_group(&self.health.metadata_status).map(|group| group.as_json()).collect::<Vec<_>>(),
             "broken_links": links::broken_links_json(&status.links),
             "wrong_clocks": links::wrong_clocks_json(&status.links),
+            "notices": links::notices_json(&status.links),
             "jobs": crate::jobs::to_json(&status.jobs),
             "maintenance_seconds_left": status.jobs.maintenance_seconds_left,
             "metadata_disks": links::metadata_disks_json(&status.links),

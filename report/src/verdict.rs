@@ -70,6 +70,7 @@ impl Verdict {
             check_links,
             check_clocks,
             check_jobs,
+            check_notices,
             check_racks,
             check_space,
             check_gateways,
@@ -117,6 +118,8 @@ impl Verdict {
                     .into_iter()
                     .skip(1),
             )
+            .chain(links::describe_notices(&status.links, true).skip(1))
+            .chain(links::describe_notices(&status.links, false))
             .chain(events::to_text(&health.event_backlogs))
             .chain(health.replication.iter().flat_map(replication::to_text))
             .collect();
@@ -426,6 +429,12 @@ fn check_clocks(health: &ClusterHealth) -> Option<Finding> {
 fn check_jobs(health: &ClusterHealth) -> Option<Finding> {
     let warnings = crate::jobs::describe_warnings(&health.status.jobs);
     Some((Severity::Warning, warnings.into_iter().next()?))
+}
+
+/// Reports the first warning of a process. The others are among the verdict's details.
+fn check_notices(health: &ClusterHealth) -> Option<Finding> {
+    let line = links::describe_notices(&health.status.links, true).next()?;
+    Some((Severity::Warning, format!("{}.", capitalize(&line))))
 }
 
 fn check_racks(health: &ClusterHealth) -> Option<Finding> {

@@ -23,6 +23,7 @@ mod log_limiter;
 mod manifest;
 pub mod metrics;
 pub mod native;
+mod notice;
 mod object;
 pub mod rdma_token;
 pub mod record;
@@ -49,6 +50,7 @@ pub use ids::{
 pub use level::Level;
 pub use log_limiter::{LogLimiter, REPEAT_INTERVAL};
 pub use manifest::{Body, Extent, Manifest, PartRef};
+pub use notice::Notice;
 pub use object::{BucketName, Checksum, ChecksumKind, ETag, Headers, NameError, ObjectKey};
 pub use remote::Remote;
 pub use shape::Shape;

@@ -9,6 +9,7 @@
 //! Invariant: a copy's memory holds the verified plaintext of one object version, and is never
 //! reused for anything else.
 
+use crate::HandleLimits;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
@@ -20,6 +21,7 @@ use tenfour_ops::pinned::PinnedVersion;
 use tenfour_ops::reading::{ReadOutcome, ReadRequest};
 use tenfour_ops::rejection::Rejection;
 use tenfour_ops::transfer::ReadError;
+use tenfour_rdma::notices;
 use tenfour_rdma::{Export, ExportBuffer, Frozen, Pool, ReadGrant};
 use tenfour_types::native::block_table::BlockChecksumKind;
 use tenfour_types::native::handles::{LOADED_OBJECT_BYTES_MAX, ONE_SIDED_UNAVAILABLE};
@@ -28,9 +30,6 @@ use tokio::sync::OnceCell;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
-/// Maximum number of copies. Each needs a file descriptor, a memory mapping and possibly an RDMA
-/// registration.
-const COPIES_MAX: u64 = 1024;
 /// Delay before the RDMA read grants are revoked when a handle loses access to a copy. The delay
 /// lets READs in flight finish. A READ that arrives after its grant is revoked breaks the client's
 /// connection.
@@ -49,11 +48,12 @@ struct CopyKey {
 
 pub(super) struct ObjectCopies {
     capacity_bytes: u64,
+    max_count: u64,
     /// The RDMA memory pool of the client connections. A copy must be registered with this pool
     /// before those connections can be granted access to it.
     pool: Pool,
     counters: Arc<HandleCounters>,
-    /// Never holds more than `COPIES_MAX` live copies.
+    /// Never holds more than `max_count` live copies.
     copies_by_key: Mutex<BTreeMap<CopyKey, Weak<ObjectCopy>>>,
     /// Number of dropped `CopyLease`s that are still waiting out `GRANT_GRACE_PERIOD`. Their
     /// copies' memory may be released soon.
@@ -84,9 +84,14 @@ pub(super) fn one_sided_unavailable_error(reason: impl std::fmt::Display) -> Rej
 }
 
 impl ObjectCopies {
-    pub(super) fn new(capacity_bytes: u64, pool: Pool, counters: Arc<HandleCounters>) -> Arc<Self> {
+    pub(super) fn new(
+        limits: HandleLimits,
+        pool: Pool,
+        counters: Arc<HandleCounters>,
+    ) -> Arc<Self> {
         Arc::new(Self {
-            capacity_bytes,
+            capacity_bytes: limits.one_sided_memory_bytes,
+            max_count: limits.one_sided_objects,
             pool,
             counters,
             copies_by_key: Mutex::default(),
@@ -126,10 +131,22 @@ impl ObjectCopies {
         }
         increment(&self.counters.declined_loads);
         let used_bytes = self.counters.in_memory_copy_bytes.load(Relaxed);
-        let reason = if is_within_size_limit && used_bytes + needed_bytes <= self.capacity_bytes {
+        let is_count_exceeded =
+            is_within_size_limit && used_bytes + needed_bytes <= self.capacity_bytes;
+        if self.capacity_bytes > 0 {
+            let option = if is_count_exceeded {
+                "one_sided_objects"
+            } else {
+                "one_sided_memory"
+            };
+            notices::warn(format!(
+                "an object was not loaded for one-sided reads, and is read by requests instead: raise `{option}`"
+            ));
+        }
+        let reason = if is_count_exceeded {
             format!(
-                "the gateway already holds its maximum of {COPIES_MAX} objects in memory for one-sided \
-                 reads"
+                "the gateway already holds its maximum of {} objects (one_sided_objects) in memory",
+                self.max_count
             )
         } else {
             format!(
@@ -154,7 +171,7 @@ impl ObjectCopies {
         copies_by_key.retain(|_, copy| copy.strong_count() > 0);
         let used_bytes = &self.counters.in_memory_copy_bytes;
         if used_bytes.load(Relaxed) + charged_bytes > self.capacity_bytes
-            || copies_by_key.len() as u64 >= COPIES_MAX
+            || copies_by_key.len() as u64 >= self.max_count
         {
             return None;
         }
@@ -180,9 +197,9 @@ impl ObjectCopies {
     ///
     /// Returns whether any eviction is now in progress.
     fn evict_from_largest_user(&self, requesting_user: &str, needed_bytes: u64) -> bool {
-        // Each copy counts as at least 1/`COPIES_MAX` of the capacity. Otherwise one user could
-        // reach `COPIES_MAX` with small objects, and none of them would ever be evicted.
-        let weighted_bytes = |bytes: u64| bytes.max(self.capacity_bytes / COPIES_MAX);
+        // Each copy counts as at least 1/`max_count` of the capacity. Otherwise one user could
+        // reach `max_count` with small objects, and none of them would ever be evicted.
+        let weighted_bytes = |bytes: u64| bytes.max(self.capacity_bytes / self.max_count);
         let copies_by_key = self.copies_by_key.lock();
         let mut copies_by_user: BTreeMap<&str, Vec<Arc<ObjectCopy>>> = BTreeMap::new();
         for (copy_key, copy) in &*copies_by_key {

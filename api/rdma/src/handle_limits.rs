@@ -27,6 +27,9 @@ pub struct HandleLimits {
     /// Memory budget for the in-memory copies of objects that clients read with one-sided RDMA
     /// READs, in bytes. 0 disables such reads.
     pub one_sided_memory_bytes: u64,
+    /// Maximum number of such copies. Each needs a file descriptor, a memory mapping and possibly an
+    /// RDMA registration.
+    pub one_sided_objects: u64,
 }
 
 impl Default for HandleLimits {
@@ -35,6 +38,7 @@ impl Default for HandleLimits {
             handles_per_user: 65_536,
             pinned_bytes_per_user: 64 << 40,
             one_sided_memory_bytes: 1 << 30,
+            one_sided_objects: 1024,
         }
     }
 }

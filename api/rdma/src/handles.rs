@@ -214,21 +214,21 @@ impl SessionContext {
         } else {
             let checksum_table = copy.checksum_table(exported_memory, checksum_kind).await?;
             digester.update(&checksum_table);
-            authorize().await?;
             let size = version.manifest.size as usize;
             let granted_access = LoadedObjectAccess::Granted {
-                data: self.grant_read_access(
-                    exported_memory.data(),
-                    size,
-                    &mut copy_lease.grants,
-                )?,
-                table_grants: self.grant_read_access(
-                    &checksum_table,
-                    checksum_table.len(),
-                    &mut copy_lease.grants,
-                )?,
+                data: self
+                    .grant_read_access(exported_memory.data(), size, &mut copy_lease.grants)
+                    .await?,
+                table_grants: self
+                    .grant_read_access(
+                        &checksum_table,
+                        checksum_table.len(),
+                        &mut copy_lease.grants,
+                    )
+                    .await?,
                 table_digest: digester.finish(),
             };
+            authorize().await?;
             self.handles.attach_lease(handle_id, copy_lease)?;
             granted_access
         };
@@ -242,7 +242,7 @@ impl SessionContext {
 
     /// Grants the client read access to the first `len` bytes of `source`. Adds the grants to
     /// `grants`, and returns their remote addresses.
-    fn grant_read_access(
+    async fn grant_read_access(
         &self,
         source: &Frozen,
         len: usize,
@@ -252,7 +252,9 @@ impl SessionContext {
         let mut remote_ranges = Vec::new();
         for start in (0..len).step_by(BYTES_PER_READ_GRANT) {
             let range = start..len.min(start + BYTES_PER_READ_GRANT);
-            let grant = connection.grant_read(source.clone(), range, GRANT_TTL_UNLIMITED);
+            let grant = connection
+                .grant_large_read(source.clone(), range, GRANT_TTL_UNLIMITED)
+                .await;
             let grant = grant.map_err(one_sided_unavailable_error)?;
             remote_ranges.push(grant.remote());
             grants.push(grant);

@@ -79,8 +79,13 @@ pub struct RdmaConfig {
     /// default. The pools count against `memory_bytes`. Each client needs its own pool, because it
     /// maps the whole pool and can read all of it.
     pub shm_client_pool_bytes: usize,
+    /// Memory for the private pools of `shm` clients that `memory_bytes` has no space for; none by
+    /// default.
+    pub extra_shm_memory_bytes: usize,
     /// Maximum number of connections; 512 by default.
     pub max_connections: usize,
+    /// Maximum number of connections of one user; 256 by default.
+    pub max_connections_per_user: usize,
     /// Maximum number of connections that have not logged in; 32 by default.
     pub max_unauthenticated_connections: usize,
     /// Maximum wait for data that a client is expected to send; 15 s by default.
@@ -113,6 +118,8 @@ impl RdmaConfig {
             memory_bytes: CLIENT_MEMORY_BYTES_DEFAULT,
             shm_client_pool_bytes: 8 << 20,
             max_connections: 512,
+            max_connections_per_user: 256,
+            extra_shm_memory_bytes: 0,
             max_unauthenticated_connections: 32,
             idle_timeout: Duration::from_secs(15),
             shutdown_timeout: Duration::from_secs(20),

@@ -8,6 +8,10 @@
 //! listeners, half of the budget is reserved for the private pools. One user may hold at most half
 //! of the shared pool.
 //!
+//! Further `shm` clients share a second budget. Its first quarter is divided into pools of full
+//! size, and the rest into pools of the minimum size. A page of a private pool takes memory only
+//! once it has been used.
+//!
 //! To avoid deadlock, **a request never waits for more memory while it holds memory**, if releasing
 //! that memory requires the request to make progress.
 
@@ -29,6 +33,9 @@ const ACCOUNTING_UNIT_BYTES: usize = 4096;
 /// How often to check whether all buffers of a disconnected client's private pool have been freed.
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Fits the request slots and the chunks of one transfer.
+pub(super) const PRIVATE_POOL_BYTES_MIN: usize = 2 << 20;
+
 /// No memory became available in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct MemoryExhausted;
@@ -38,10 +45,27 @@ pub(super) struct ClientMemoryManager {
     /// The RDMA domain that accepts all connections. A domain is a registered memory pool and the
     /// connections that use it. `tcp` and `verbs` clients share this domain's pool.
     pub(super) shared_domain: Domain,
-    private_pool_bytes: usize,
-    pub(super) max_private_pools: usize,
-    private_pool_permits: Arc<Semaphore>,
+    /// In order of preference.
+    private_pool_sizes: [PrivatePoolSize; 2],
     private_domain_config: DomainConfig,
+}
+
+/// The private pools of one size.
+struct PrivatePoolSize {
+    bytes: usize,
+    max_count: usize,
+    permits: Arc<Semaphore>,
+}
+
+impl PrivatePoolSize {
+    fn new(bytes: usize, budget_bytes: usize) -> Self {
+        let max_count = budget_bytes / bytes;
+        Self {
+            bytes,
+            max_count,
+            permits: Arc::new(Semaphore::new(max_count)),
+        }
+    }
 }
 
 impl ClientMemoryManager {
@@ -53,11 +77,14 @@ impl ClientMemoryManager {
             (true, _) => config.memory_bytes / 2,
             (false, _) => config.memory_bytes,
         };
-        let max_private_pools = if serves_shm {
-            (config.memory_bytes - shared_pool_bytes) / config.shm_client_pool_bytes
-        } else {
-            0
-        };
+        let extra_quarter_bytes = config.extra_shm_memory_bytes / 4;
+        let private_pool_sizes = [
+            PrivatePoolSize::new(
+                config.shm_client_pool_bytes,
+                config.memory_bytes - shared_pool_bytes + extra_quarter_bytes,
+            ),
+            PrivatePoolSize::new(PRIVATE_POOL_BYTES_MIN, 3 * extra_quarter_bytes),
+        ];
         let handshake_key = ClusterKey::from_bytes(PUBLIC_HANDSHAKE_KEY);
         let mut shared_domain_config = DomainConfig::with_providers(
             providers,
@@ -66,6 +93,8 @@ impl ClientMemoryManager {
             shared_pool_bytes.max(ACCOUNTING_UNIT_BYTES),
         );
         shared_domain_config.tunables = config.tunables.clone();
+        // The server enforces its own limit. Connections that it has closed count here a little longer.
+        shared_domain_config.max_connections += config.max_connections;
         (
             shared_domain_config.encryption,
             shared_domain_config.allows_payload_encryption,
@@ -83,9 +112,7 @@ impl ClientMemoryManager {
         ) = (config.encryption, true);
         Ok(Self {
             shared_domain: Domain::open_with_fallback(shared_domain_config, &optional_providers)?,
-            private_pool_bytes: config.shm_client_pool_bytes,
-            max_private_pools,
-            private_pool_permits: Arc::new(Semaphore::new(max_private_pools)),
+            private_pool_sizes,
             private_domain_config,
         })
     }
@@ -98,8 +125,13 @@ impl ClientMemoryManager {
                 private_pool_permit: None,
             });
         }
-        let permit = self.private_pool_permits.clone().try_acquire_owned().ok()?;
-        let domain = Domain::open(self.private_domain_config.clone());
+        let mut sizes = self.private_pool_sizes.iter();
+        let (permit, pool_bytes) = sizes
+            .find_map(|size| Some((size.permits.clone().try_acquire_owned().ok()?, size.bytes)))?;
+        let domain = Domain::open(DomainConfig {
+            pool_bytes,
+            ..self.private_domain_config.clone()
+        });
         let domain = domain
             .inspect_err(|error| tracing::warn!(%error, "failed to allocate a private memory pool for a shared-memory (shm) client"))
             .ok()?;
@@ -112,10 +144,18 @@ impl ClientMemoryManager {
     /// Returns the bytes held by clients.
     pub(super) fn used_bytes(&self) -> usize {
         let shared_pool = self.shared_domain.pool();
-        let private_pools_in_use =
-            self.max_private_pools - self.private_pool_permits.available_permits();
-        shared_pool.capacity_bytes() - shared_pool.free_bytes()
-            + private_pools_in_use * self.private_pool_bytes
+        let sizes = self.private_pool_sizes.iter();
+        let private_bytes: usize = sizes
+            .map(|size| (size.max_count - size.permits.available_permits()) * size.bytes)
+            .sum();
+        shared_pool.capacity_bytes() - shared_pool.free_bytes() + private_bytes
+    }
+
+    pub(super) fn max_private_pools(&self) -> usize {
+        self.private_pool_sizes
+            .iter()
+            .map(|size| size.max_count)
+            .sum()
     }
 }
 
@@ -226,7 +266,13 @@ impl ClientAllocator {
     /// succeeds only if more than half of the pool is free.
     pub(super) fn try_lease_request_slot(&self, len: usize) -> Option<Buffer> {
         let has_headroom = self.pool.free_bytes() > self.pool.capacity_bytes() / 2;
-        has_headroom.then(|| self.pool.try_lease(len)).flatten()
+        let mut buffer = has_headroom.then(|| self.pool.try_lease(len)).flatten()?;
+        // A shared pool may hold other clients' data. A private pool is new, and stays untouched, so
+        // that it takes no memory while the client is idle.
+        if self.user_share_permits.is_some() {
+            buffer.fill(0);
+        }
+        Some(buffer)
     }
 }
 

@@ -5,7 +5,7 @@ use crate::context::ServerState;
 use crate::copies::ObjectCopies;
 use crate::handle_limits::HandleUsageTracker;
 use crate::login::{Authenticator, LoginError};
-use crate::memory::{ClientMemory, ClientMemoryManager, user_share_units};
+use crate::memory::{ClientMemory, ClientMemoryManager, PRIVATE_POOL_BYTES_MIN, user_share_units};
 use crate::session::{ClientSession, wait_for_stop};
 use crate::users::{ConnectedUsers, watch_config};
 use crate::{CLIENT_MEMORY_BYTES_MIN, RdmaConfig};
@@ -13,7 +13,6 @@ use futures::future::BoxFuture;
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Instant;
 use tenfour_ops::Backend;
 use tenfour_ops::key_usage::KeyUsageRecorder;
 use tenfour_ops::user_shares::UserShares;
@@ -21,8 +20,8 @@ use tenfour_rdma::{
     Connection, Endpoint, IncomingConnection, ListenError, Listener, OpenError, Provider,
     UnauthenticatedPeer, UnauthenticatedPeers,
 };
+use tenfour_types::WireEncryption;
 use tenfour_types::native::Greeting;
-use tenfour_types::{LogLimiter, WireEncryption};
 use thiserror::Error;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
@@ -86,7 +85,9 @@ impl RdmaServer {
                 "the memory for clients must be at least 16 MiB",
             ));
         }
-        if !(2 << 20..=config.memory_bytes / 2).contains(&config.shm_client_pool_bytes) {
+        if !(PRIVATE_POOL_BYTES_MIN..=config.memory_bytes / 2)
+            .contains(&config.shm_client_pool_bytes)
+        {
             let message = "the memory per shared-memory (shm) client must be at least 2 MiB and at most half of the memory for all clients";
             return Err(RdmaServerError::InvalidConfig(message));
         }
@@ -100,14 +101,17 @@ impl RdmaServer {
         let server_state = Arc::new(ServerState {
             key_usage_recorder: KeyUsageRecorder::new(backend.clone(), &config.region),
             backend,
-            users: ConnectedUsers::new(user_share_units(memory_manager.shared_domain.pool())),
-            private_pool_shares: UserShares::with_reserve(memory_manager.max_private_pools),
+            users: ConnectedUsers::new(
+                user_share_units(memory_manager.shared_domain.pool()),
+                config.max_connections_per_user,
+            ),
+            private_pool_shares: UserShares::with_reserve(memory_manager.max_private_pools()),
             handle_usage_tracker: HandleUsageTracker::new(
                 config.handle_limits,
                 config.handle_counters.clone(),
             ),
             object_copies: ObjectCopies::new(
-                config.handle_limits.one_sided_memory_bytes,
+                config.handle_limits,
                 memory_manager.shared_domain.pool().clone(),
                 config.handle_counters.clone(),
             ),
@@ -186,7 +190,6 @@ impl RdmaServer {
         let unauthenticated_peers =
             UnauthenticatedPeers::new(config.max_unauthenticated_connections);
         let mut connection_tasks = JoinSet::new();
-        let mut log_limiter = LogLimiter::default();
         loop {
             let incoming = tokio::select! {
                 () = &mut shutdown_signal => break,
@@ -195,18 +198,21 @@ impl RdmaServer {
             };
             let Some(incoming) = incoming else { break };
             let connection_permit = connection_permits.clone().try_acquire_owned().ok();
-            let rejection_reason = match connection_permit {
-                None => "too many connections",
-                Some(_) => "no memory is left for another shm client; raise `rdma_memory`",
-            };
+            let is_at_connection_limit = connection_permit.is_none();
             let Some((connection_permit, client_memory)) =
                 connection_permit.zip(memory_manager.allocate_for_client(incoming.provider()))
             else {
-                if let Some(repeats) =
-                    log_limiter.record_occurrence(rejection_reason, Instant::now())
-                {
-                    tracing::warn!(repeats, "rejected an RDMA client: {rejection_reason}");
-                }
+                let reason = if is_at_connection_limit {
+                    format!(
+                        "there are {} connections: raise `rdma_connections_max`",
+                        config.max_connections
+                    )
+                } else {
+                    "no memory is left for another shm client: raise `rdma_shm_memory`".to_owned()
+                };
+                tenfour_rdma::notices::warn(format!(
+                    "an RDMA client was rejected, because {reason}"
+                ));
                 connection_tasks.spawn(incoming.reject());
                 continue;
             };

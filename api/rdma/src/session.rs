@@ -117,8 +117,14 @@ impl ClientSession {
         let config = server.backend.config();
         let user = client.requester.account_name(&config);
         let mut user_connection = server.users.register_connection(&user);
+        if user_connection.is_none() {
+            tenfour_rdma::notices::warn("an RDMA client was rejected, because its user has too many connections: raise `rdma_connections_per_user`".to_owned());
+        }
         if has_private_pool && !client.requester.is_root(&config) {
             let pool_share = server.private_pool_shares.try_acquire(user);
+            if pool_share.is_none() {
+                tenfour_rdma::notices::warn("an RDMA client was rejected, because its user has used up its share of the memory for shm clients: raise `rdma_shm_memory`".to_owned());
+            }
             user_connection = user_connection
                 .zip(pool_share)
                 .map(|(user_connection, share)| user_connection.with_private_pool(share));

@@ -34,12 +34,10 @@ impl RequestSlots {
         };
         let mut granted_slots = Vec::new();
         for slot_index in 0..REQUEST_SLOTS_MAX {
-            let Some(mut buffer) = allocator.try_lease_request_slot(REQUEST_SLOT_BYTES) else {
+            let Some(buffer) = allocator.try_lease_request_slot(REQUEST_SLOT_BYTES) else {
                 break;
             };
-            // Zero the buffer, which may hold other clients' data. Once is enough, because from now
-            // on only this client writes to the slot.
-            buffer.fill(0);
+
             slots.grants.lock().push(None);
             granted_slots.extend(slots.grant_slot(slot_index as u16, buffer));
         }

@@ -12,10 +12,9 @@ use tenfour_ops::user_shares::UserShare;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-/// Maximum number of connections per user.
-const CONNECTIONS_PER_USER_MAX: usize = 256;
-/// Maximum number of requests in flight per user, across all connections.
-const REQUESTS_PER_USER_MAX: usize = 1024;
+/// A user may have this many requests in flight, across all connections, or two for each connection
+/// that it may open if that is more.
+const REQUESTS_PER_USER_MIN: usize = 1024;
 /// Interval between checks for a change in the gateway's cached configuration. The cache itself is
 /// refreshed every `CONFIG_REFRESH_INTERVAL`.
 ///
@@ -36,6 +35,7 @@ pub(super) struct UserLimits {
 pub(super) struct ConnectedUsers {
     limits_by_user: Mutex<HashMap<String, Weak<UserLimits>>>,
     memory_units_per_user: usize,
+    connections_per_user: usize,
 }
 
 /// Counts as a connection of a user until dropped.
@@ -67,10 +67,11 @@ impl Drop for UserConnection {
 }
 
 impl ConnectedUsers {
-    pub(super) fn new(memory_units_per_user: usize) -> Self {
+    pub(super) fn new(memory_units_per_user: usize, connections_per_user: usize) -> Self {
         Self {
             limits_by_user: Mutex::default(),
             memory_units_per_user,
+            connections_per_user,
         }
     }
 
@@ -84,14 +85,16 @@ impl ConnectedUsers {
                 limits_by_user.retain(|_, user_limits| user_limits.strong_count() > 0);
                 let user_limits = Arc::new(UserLimits {
                     memory_permits: Arc::new(Semaphore::new(self.memory_units_per_user)),
-                    request_permits: Arc::new(Semaphore::new(REQUESTS_PER_USER_MAX)),
+                    request_permits: Arc::new(Semaphore::new(
+                        REQUESTS_PER_USER_MIN.max(2 * self.connections_per_user),
+                    )),
                     connection_count: AtomicUsize::new(0),
                 });
                 limits_by_user.insert(user.to_owned(), Arc::downgrade(&user_limits));
                 user_limits
             }
         };
-        if user_limits.connection_count.load(Ordering::Relaxed) >= CONNECTIONS_PER_USER_MAX {
+        if user_limits.connection_count.load(Ordering::Relaxed) >= self.connections_per_user {
             return None;
         }
         user_limits.connection_count.fetch_add(1, Ordering::Relaxed);

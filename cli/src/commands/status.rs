@@ -135,6 +135,7 @@ impl StatusReport {
             cluster_map.epoch.0,
             level::to_text(&overview.feature_level)
         );
+        outln!(session, "reported by tenfour {}", crate::version::text());
         outln!(
             session,
             "placement groups at full width: {} of {}",
@@ -308,6 +309,7 @@ impl StatusReport {
         {
             node_json["host"] = json!(self.host_names.host_of(*node_id, node));
         }
+        json["build"] = crate::version::as_json();
         json["gateways"] = json!(self.counters);
         json
     }

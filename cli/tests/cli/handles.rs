@@ -191,7 +191,6 @@ fn mapped_reads_survive_a_paused_and_a_killed_gateway() {
     cluster.stop();
 }
 
-#[cfg(feature = "verbs")]
 mod verbs {
     use super::*;
 

@@ -2,6 +2,7 @@
 //! a lock, so that only one cluster runs at a time.
 
 mod bench;
+mod client_limits;
 mod cluster;
 mod common;
 mod fabric;
@@ -9,6 +10,7 @@ mod faults;
 mod full;
 mod growth;
 mod handles;
+mod hardware;
 mod heal;
 mod host_names;
 mod import;

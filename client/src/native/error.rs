@@ -125,7 +125,7 @@ impl fmt::Display for NotConnected {
         }
         write!(f, "{}", self.error)?;
         if matches!(*self.error, ConnectError::Rejected) {
-            f.write_str(" (the gateway may have too many clients, or its `rdma_memory` setting may be too low)")?;
+            f.write_str(" (the gateway may have too many clients, or too little memory for them: see `tenfour status`)")?;
         }
         Ok(())
     }

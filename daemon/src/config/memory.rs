@@ -28,7 +28,7 @@ pub(super) fn deserialize_cache_size<'de, D: Deserializer<'de>>(
 }
 
 /// Returns the machine's total RAM, capped by the lowest memory limit of this process's cgroups.
-fn usable_memory_bytes() -> u64 {
+pub(super) fn usable_memory_bytes() -> u64 {
     let system_info = rustix::system::sysinfo();
     let machine_bytes = system_info
         .totalram

@@ -11,6 +11,7 @@ mod hints;
 mod identity_providers;
 mod kms;
 mod known_replicas;
+pub mod limits;
 mod master_key;
 mod memory;
 mod plan;

@@ -48,6 +48,9 @@ pub struct NodeFile {
     /// RDMA-registered memory for direct reads through `client_listen`, in addition to `staging`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub client_memory: Option<ByteSize>,
+    /// Maximum number of direct readers at each address of `client_listen`, per transport.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub client_connections_max: Option<usize>,
     /// RDMA-registered memory for direct reads by HTTP clients that send `x-amz-rdma-token`; 0
     /// disables these reads. The node writes to such clients over the Dynamically Connected (DC)
     /// transport.
@@ -268,6 +271,15 @@ pub struct GatewayFile {
     /// RDMA-registered memory for the clients of `rdma_listen`, in addition to `pool`.
     #[serde(default = "defaults::rdma_memory")]
     pub rdma_memory: ByteSize,
+    /// Memory for further `shm` clients, once their part of `rdma_memory` is used up.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rdma_shm_memory: Option<ByteSize>,
+    /// Maximum number of connections to `rdma_listen`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rdma_connections_max: Option<usize>,
+    /// Maximum number of one user's connections to `rdma_listen`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rdma_connections_per_user: Option<usize>,
     /// The part of `rdma_memory` that is set aside for HTTP requests whose bodies are transferred
     /// by RDMA (`x-amz-rdma-token`); 0 disables such requests.
     #[serde(default = "defaults::token_memory")]
@@ -299,6 +311,9 @@ pub struct GatewayFile {
     /// without sending a request. Set this to 0 to disable one-sided reads.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub one_sided_memory: Option<ByteSize>,
+    /// Maximum number of objects in `one_sided_memory`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub one_sided_objects: Option<usize>,
     /// Minimum size of a direct read. In a direct read, nodes that have `client_listen` send the
     /// data straight to the client.
     #[serde(default, skip_serializing_if = "Option::is_none")]

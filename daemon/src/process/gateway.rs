@@ -14,6 +14,7 @@ use super::{
     ProcessArguments, ShutdownKind, ShutdownSignals, announce_ready, console, logging,
     raise_descriptor_limit, replicas,
 };
+use crate::config::limits::Machine;
 use crate::config::{
     ClusterSection, EventsSection, GatewayFile, ProxiesSection, build_service_configs, defaults,
     load_master_keys,
@@ -27,7 +28,7 @@ use std::time::Duration;
 use tenfour_admin::AdminConfig;
 use tenfour_admin::commands::CommandRegistry;
 use tenfour_api_rdma::token::TokenConfig;
-use tenfour_api_rdma::{CLIENT_MEMORY_BYTES_MIN, HandleLimits, RdmaConfig, RdmaServer};
+use tenfour_api_rdma::{CLIENT_MEMORY_BYTES_MIN, RdmaConfig, RdmaServer};
 use tenfour_gateway::{EtagKind, Gateway, GatewayConfig};
 use tenfour_kms::KeysConfig;
 use tenfour_metadata_client::ConfigScope;
@@ -81,7 +82,7 @@ pub async fn run(
     logging::apply_and_reload_on_sighup(&arguments, &gateway_file)?;
     gateway_file.cluster.add_known_replicas(&config_path);
     gateway_file.cluster.apply_to_process();
-    raise_descriptor_limit(gateway_file.connections_max);
+    raise_descriptor_limit(gateway_file.required_descriptor_count());
     exclude_memory_from_core_dumps();
     let mut signals = ShutdownSignals::install(arguments.end_with_stdin)?;
     let mut encoder = codec::open_encoder(&gateway_file.codec)?;
@@ -469,7 +470,7 @@ pub(super) fn build_rdma_config(gateway_file: &GatewayFile) -> Result<Option<Rdm
     if gateway_file.rdma_listen.is_empty() {
         return Ok(None);
     }
-    let defaults = HandleLimits::default();
+    let limits = gateway_file.client_limits(Machine::of_this_process());
     Ok(Some(RdmaConfig {
         region: gateway_file.region.clone(),
         memory_bytes: gateway_file
@@ -478,17 +479,12 @@ pub(super) fn build_rdma_config(gateway_file: &GatewayFile) -> Result<Option<Rdm
             .saturating_sub(rdma_token_memory_bytes(gateway_file)?),
         encryption: gateway_file.rdma_encryption,
         trusts_network: gateway_file.rdma_trusted_network,
-        handle_limits: HandleLimits {
-            handles_per_user: gateway_file
-                .handles_per_user
-                .unwrap_or(defaults.handles_per_user),
-            pinned_bytes_per_user: gateway_file
-                .pinned_per_user
-                .map_or(defaults.pinned_bytes_per_user, |size| size.0),
-            one_sided_memory_bytes: gateway_file
-                .one_sided_memory
-                .map_or(defaults.one_sided_memory_bytes, |size| size.0),
-        },
+        handle_limits: limits.handles,
+        extra_shm_memory_bytes: limits.shm_memory_bytes,
+        max_connections: limits.connections,
+        max_connections_per_user: limits.connections_per_user,
+        // The workers of a job all log in at once.
+        max_unauthenticated_connections: (limits.connections / 16).max(32),
         ..RdmaConfig::new(
             Fabric::Auto
                 .listen_endpoints(&gateway_file.rdma_listen)

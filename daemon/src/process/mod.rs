@@ -90,7 +90,7 @@ pub fn run_on_new_runtime(
 
 /// Raises the soft limit on open files, often 1,024 by default, to the hard limit. Warns if the
 /// hard limit is less than `extra_descriptor_count` plus `CONNECTION_DESCRIPTORS`.
-fn raise_descriptor_limit(extra_descriptor_count: usize) {
+pub fn raise_descriptor_limit(extra_descriptor_count: usize) {
     let hard_limit = getrlimit(Resource::Nofile).maximum;
     if let Err(error) = setrlimit(
         Resource::Nofile,

@@ -16,6 +16,7 @@ use super::{
     wait_for_shutdown_signal,
 };
 use crate::config::NodeFile;
+use crate::config::limits::Machine;
 use crate::connect::{READY_TIMEOUT, connect_with_scope_and_retry};
 use anyhow::{Context, Result, bail};
 use std::future::Future;
@@ -26,7 +27,6 @@ use std::time::Duration;
 use tenfour_metadata_client::api::cluster::{Heartbeat, OfflineDisk};
 use tenfour_metadata_client::api::links::Reporter;
 use tenfour_metadata_client::{ConfigScope, Metadata};
-use tenfour_node::config::DIRECT_READ_CONNECTIONS_MAX;
 use tenfour_node::{
     DiskConfig, GarbageCollector, GcConfig, Node, NodeConfig, NodeScrubbers, RepairConfig,
     RepairTask, ScrubConfig, StartError, wait_for_any_disk,
@@ -41,9 +41,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, interval_at, sleep};
 /// File descriptors needed per disk: 64 for segments, 64 for index files, and a few for journals
 /// and other files.
 const DESCRIPTORS_PER_DISK: usize = 150;
-/// File descriptors needed per `client_listen` address, which can have both a `tcp` and a `verbs`
-/// listener.
-const DESCRIPTORS_PER_CLIENT_ADDRESS: usize = 2 * DIRECT_READ_CONNECTIONS_MAX;
+
 /// How often a node that is not serving checks whether it was marked out or returned to service.
 const OUT_STATE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// If a node is still opening its disks after this long, it starts sending heartbeats. A
@@ -53,8 +51,12 @@ const OPENING_HEARTBEAT_DELAY: Duration = Duration::from_secs(60);
 /// Returns the number of file descriptors that a node needs for its disks, and for the clients that
 /// read from it directly.
 pub fn required_descriptor_count(node_file: &NodeFile) -> usize {
+    let clients_per_listener = node_file
+        .client_connections_max
+        .unwrap_or(NodeFile::CLIENT_CONNECTIONS_MIN);
+    // An address can have both a `tcp` and a `verbs` listener.
     node_file.disks.len() * DESCRIPTORS_PER_DISK
-        + node_file.client_listen.len() * DESCRIPTORS_PER_CLIENT_ADDRESS
+        + 2 * node_file.client_listen.len() * clients_per_listener
 }
 
 /// Runs the node until shutdown or a fatal error.
@@ -383,6 +385,7 @@ fn build_node_config(
         staging_bytes: node_file.staging_size().as_usize(),
         client_listen: client_listen_endpoints(node_file)?,
         client_bytes: node_file.client_memory_bytes(),
+        client_connections_max: node_file.client_connection_limit(Machine::of_this_process()),
         client_dc_bytes: client_dc_memory_bytes(node_file)?,
         segment_bytes: u32::try_from(node_file.segment.0)
             .context("the `segment` option must be less than 4GiB")?,

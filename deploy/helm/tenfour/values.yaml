@@ -64,6 +64,8 @@ node:
   zones: true
   # Let RDMA clients receive large reads straight from the nodes, on port 9203. They must be able to reach the nodes' pods.
   directReads: false
+  # Annotations of the pods, such as the networks that Multus attaches.
+  podAnnotations: {}
   # Options of `tenfour node`.
   options: {}
   resources:
@@ -86,6 +88,8 @@ gateway:
   # OpenID Connect issuers that need a CA or a token: {url: URL, thisCluster: true} for this cluster's service accounts, or
   # {url: URL, caSecret: NAME, tokenSecret: NAME, jwksUrl: URL}, where all but the URL are optional and the secrets have `ca.crt` and `token`.
   identityProviders: []
+  # Annotations of the pods, such as the networks that Multus attaches.
+  podAnnotations: {}
   # Options of `tenfour gateway`.
   options: {}
   resources:

@@ -1116,7 +1116,6 @@ async fn disabled_user_is_disconnected_and_reconnects_once_enabled() {
 /// Run these tests in a virtual machine with an RDMA device:
 ///
 /// `tools/with-rxe -- target/release/deps/gateway-… --ignored verbs::`
-#[cfg(feature = "verbs")]
 mod verbs {
     use super::*;
 

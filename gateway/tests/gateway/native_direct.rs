@@ -449,6 +449,32 @@ async fn reads_are_not_direct_if_most_nodes_have_no_client_listener() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn readers_beyond_a_nodes_limit_are_served_by_the_gateway() {
+    let configure_node = |config: &mut NodeConfig| {
+        configure_client_listeners(config);
+        config.client_connections_max = 1;
+    };
+    let cluster = Cluster::start_configured(3, configure_node).await;
+    let fixture = DirectReadFixture::start_on_cluster(cluster, |_| {}).await;
+    let first_client = fixture.connect_client(Provider::Tcp).await;
+    fixture
+        .read_until_fully_direct(&first_client, 0, OBJECT_BYTES)
+        .await;
+    let second_client = fixture.connect_client(Provider::Tcp).await;
+    let (direct_bytes, _) = fixture.direct_and_gateway_bytes();
+    retry_until("the limit is reported", async || {
+        fixture
+            .read_and_verify(&second_client, "object", 0, OBJECT_BYTES)
+            .await;
+        tenfour_rdma::notices::current()
+            .iter()
+            .any(|notice| notice.text.contains("`client_connections_max`"))
+    })
+    .await;
+    assert_eq!(fixture.direct_and_gateway_bytes().0, direct_bytes);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_requires_a_valid_ticket_and_disconnects_clients_that_send_messages() {
     let cluster = Cluster::start_configured(3, configure_client_listeners).await;
     let endpoint = Endpoint::Shm(cluster.socket_path(0).with_extension("s3"));

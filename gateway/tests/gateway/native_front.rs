@@ -1201,7 +1201,6 @@ async fn no_memory_leaks_after_a_thousand_connections() {
 /// Run these tests in a virtual machine with an RDMA device:
 ///
 /// `tools/with-rxe -- target/release/deps/gateway-… --ignored verbs::`
-#[cfg(feature = "verbs")]
 mod verbs {
     use super::*;
 

@@ -386,11 +386,39 @@ async fn handles_are_revoked_within_a_second_of_losing_permission() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn limit_on_loaded_objects_is_enforced_and_reported() {
+    let limits = HandleLimits {
+        one_sided_objects: 1,
+        ..HandleLimits::default()
+    };
+    let fixture = HandleFixture::start(limits).await;
+    let client = fixture
+        .rdma_server
+        .connect_client(Provider::Shm, ROOT_CREDENTIALS)
+        .await;
+    let mut handles = Vec::new();
+    for key in ["first", "second"] {
+        fixture.put_pseudo_random_object(key, 1, 4096).await;
+        handles.push(open_handle(&client, key, true).await);
+    }
+    assert_eq!(
+        [handles[0].mode(), handles[1].mode()],
+        [ReadMode::Mapped, ReadMode::Request]
+    );
+    assert!(
+        tenfour_rdma::notices::current()
+            .iter()
+            .any(|notice| notice.text.contains("`one_sided_objects`"))
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn handle_limits_are_per_user_and_disconnect_releases_handles() {
     let limits = HandleLimits {
         handles_per_user: 3,
         pinned_bytes_per_user: 3 * MIB as u64,
         one_sided_memory_bytes: 5 * MIB as u64 / 2,
+        ..HandleLimits::default()
     };
     let fixture = HandleFixture::start(limits).await;
     let large_content = fixture.put_pseudo_random_object("large", 1, 2 * MIB).await;

@@ -11,12 +11,13 @@
 
 use super::session::wait_for_stop;
 use crate::StartError;
-use crate::config::{DIRECT_READ_CONNECTIONS_MAX, NodeConfig};
+use crate::config::NodeConfig;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use tenfour_rdma::notices;
 use tenfour_rdma::{
     AdvertisedEndpoint, ClusterKey, Connection, Domain, DomainConfig, Endpoint, ForeignConfig,
     ForeignDomain, IncomingConnection, Listener, Pool, Provider, Tunables,
@@ -68,6 +69,8 @@ pub(super) struct DirectReadClients {
     listener_domain: Option<Domain>,
     node_id: NodeId,
     cluster_key: ClusterKey,
+    /// The limit of each listener.
+    max_connections: usize,
     private_pool_config: DomainConfig,
     /// Limits the number of `shm` clients, so that their private pools together use at most half of
     /// `NodeConfig::client_bytes`.
@@ -93,6 +96,8 @@ impl DirectReadClients {
             // Gateways offer direct reads only to unencrypted client sessions, so the cluster's
             // `wire_encryption` setting does not apply here.
             encryption: WireEncryption::Never,
+            // Twice the listeners' limits, because closed connections count here a little longer.
+            max_connections: 2 * config.client_listen.len() * config.client_connections_max,
             ..DomainConfig::with_providers(
                 providers,
                 &format!("node-{}-clients", config.node.0),
@@ -123,6 +128,7 @@ impl DirectReadClients {
             dc_domain,
             listener_domain,
             node_id: config.node,
+            max_connections: config.client_connections_max,
             cluster_key: config.cluster_key.clone(),
             private_pool_config: make_domain_config(vec![Provider::Shm], PRIVATE_POOL_BYTES),
             private_pool_permits: Semaphore::new(total_private_pool_bytes / PRIVATE_POOL_BYTES),
@@ -187,8 +193,10 @@ impl DirectReadClients {
                 Some(_) = connection_tasks.join_next() => continue,
                 () = wait_for_stop(&mut stop_receiver) => break,
             };
-            if connection_tasks.len() < DIRECT_READ_CONNECTIONS_MAX {
+            if connection_tasks.len() < self.max_connections {
                 connection_tasks.spawn(self.clone().serve_client(incoming));
+            } else {
+                notices::warn("a direct reader was rejected, and reads through its gateway instead: raise `client_connections_max`".to_owned());
             }
         }
         connection_tasks.shutdown().await;
@@ -220,7 +228,7 @@ impl DirectReadClients {
                 Some((permit, Domain::open(self.private_pool_config.clone()).ok()?))
             });
         let Some((_permit, domain)) = permit_and_domain else {
-            tracing::debug!("rejected an shm client: no memory is left for its private pool");
+            notices::warn("a direct reader over shm was rejected, and reads through its gateway instead: raise `client_memory`".to_owned());
             return incoming.reject().await;
         };
         self.accept_and_hold_connection(incoming, &domain, ticket.session)

@@ -115,7 +115,6 @@ pub(crate) enum GrantKeySource {
     /// Chosen at random, and checked in software by this process.
     Random,
     /// Assigned and checked by the RDMA device.
-    #[cfg_attr(not(feature = "verbs"), allow(dead_code))]
     Device(u64, Box<dyn DevicePermission>),
     /// A key that a test supplies. Unlike a `Device` key, it has no revocation handle.
     #[cfg(test)]
@@ -294,7 +293,6 @@ impl GrantTable {
 
     /// Invalidates the keys of expired grants on the RDMA device. Returns the earliest expiry time
     /// among the remaining grants.
-    #[cfg(feature = "verbs")]
     pub(crate) fn invalidate_expired_device_keys(&self) -> Option<Instant> {
         let now = Instant::now();
         let state = self.state.lock();
@@ -319,7 +317,6 @@ impl GrantTable {
 
     /// Invalidates the keys of all grants on the RDMA device. Called after the connection has
     /// closed. The grants' owners keep their memory.
-    #[cfg(feature = "verbs")]
     pub(crate) fn invalidate_all_device_keys(&self) {
         let state = self.state.lock();
         let revocation_handles: Vec<_> = state

@@ -63,14 +63,12 @@ impl RevocationHandle {
         }
     }
 
-    #[cfg(feature = "verbs")]
     pub(super) fn clone_handle(&self) -> Self {
         Self(self.0.clone())
     }
 
     /// Whether the permission is still in force, with no revocation started. Does not wait for the
     /// lock, and returns false if another thread holds it.
-    #[cfg(feature = "verbs")]
     pub(super) fn is_active(&self) -> bool {
         self.0
             .try_lock()

@@ -87,7 +87,6 @@ impl ReceiveQueue {
     }
 
     /// Waits until the queue has space or is closed.
-    #[cfg(feature = "verbs")]
     pub(crate) async fn wait_for_space_or_close(&self) {
         loop {
             let notified = self.space_available.notified();

@@ -182,7 +182,6 @@ impl SendQueue {
 
     /// Completes all operations up to and including `sequence_number`. These may include READs,
     /// because the RDMA device has already written their data to the buffers.
-    #[cfg(feature = "verbs")]
     pub(crate) fn complete_through_including_reads(&self, sequence_number: u64) {
         let completed_operations = {
             let mut state = self.state.lock();

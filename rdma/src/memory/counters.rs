@@ -56,7 +56,6 @@ impl AdoptedMemoryCounters {
     }
 }
 
-#[cfg(feature = "verbs")]
 impl AdoptedMemoryCounters {
     pub(crate) fn record_registration(&self) {
         self.registrations.fetch_add(1, Ordering::Relaxed);

@@ -21,6 +21,7 @@ pub struct ExportBuffer(Arc<SealedMapping>);
 /// A filled export. Clones share the memory.
 #[derive(Clone)]
 pub struct Export {
+    /// Dropped before `data`, whose last reference unmaps the memory in the background.
     mapping: Arc<SealedMapping>,
     data: Frozen,
 }
@@ -47,7 +48,7 @@ impl ExportBuffer {
     /// Makes the memory immutable. The domain that owns `pool` can then grant its peers read access
     /// to the memory.
     pub fn freeze(self, pool: &Pool) -> Export {
-        let host_region = pool.adopt(ReadOnlyMapping(self.0.clone()));
+        let host_region = pool.adopt(ExportMapping(self.0.clone()));
         // SAFETY: the only writer was `self`, which this method consumes.
         let Some(data) = (unsafe { host_region.frozen(0..host_region.bytes()) }) else {
             unreachable!("the range of a whole region is always in bounds")
@@ -86,10 +87,10 @@ impl Export {
     }
 }
 
-struct ReadOnlyMapping(Arc<SealedMapping>);
+pub(super) struct ExportMapping(Arc<SealedMapping>);
 
 // SAFETY: the mapping is initialised, and stays mapped until its last reference is dropped.
-unsafe impl HostMemory for ReadOnlyMapping {
+unsafe impl HostMemory for ExportMapping {
     fn start(&self) -> NonNull<u8> {
         self.0.base_address()
     }

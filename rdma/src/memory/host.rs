@@ -19,14 +19,14 @@
 #![allow(unsafe_code)] // This module describes memory by pointer and length.
 
 use super::counters::AdoptedMemoryCounters;
+use super::export::ExportMapping;
 use super::pages::PagePool;
-#[cfg(feature = "verbs")]
+use super::release::release;
 use parking_lot::Mutex;
 use std::any::Any;
 use std::os::fd::OwnedFd;
 use std::ptr::NonNull;
 use std::sync::Arc;
-#[cfg(feature = "verbs")]
 use std::time::Instant;
 
 /// Base offset of adopted memory in the address space that peers see. It is not a real address, and
@@ -56,7 +56,6 @@ pub unsafe trait HostMemory: Send + Sync + 'static {
 }
 
 /// The RDMA device registrations of one `AdoptedMemory`.
-#[cfg(feature = "verbs")]
 #[derive(Default)]
 pub(crate) struct DeviceRegistrations {
     /// The registrations, with their type erased. Dropping an entry deregisters the memory.
@@ -66,7 +65,6 @@ pub(crate) struct DeviceRegistrations {
 }
 
 /// The DMA-BUF through which RDMA devices access device memory, such as a GPU's.
-#[cfg_attr(not(feature = "verbs"), allow(dead_code))]
 pub(crate) struct DmaBuf {
     pub(crate) file: OwnedFd,
     /// Offset of the memory's first byte in the DMA-BUF.
@@ -76,7 +74,6 @@ pub(crate) struct DmaBuf {
 /// Externally owned memory, shared by all its buffers and grants.
 pub(crate) struct AdoptedMemory {
     /// Declared first, because registrations must be dropped before the memory.
-    #[cfg(feature = "verbs")]
     pub(crate) registrations: Mutex<DeviceRegistrations>,
     /// The domain's pool.
     pub(super) pool: Arc<PagePool>,
@@ -88,10 +85,10 @@ pub(crate) struct AdoptedMemory {
     /// Set only for GPU or other device memory.
     dma_buf: Option<DmaBuf>,
     /// Declared last, because dropping the owner frees the memory.
-    _owner: Box<dyn Any + Send + Sync>,
+    owner: Box<dyn Any + Send + Sync>,
 }
 
-// SAFETY: `start` points into the memory of `_owner`, which is `Send` and `Sync`. Access to each
+// SAFETY: `start` points into the memory of `owner`, which is `Send` and `Sync`. Access to each
 // byte is controlled by the buffer that covers it.
 unsafe impl Send for AdoptedMemory {}
 // SAFETY: as above.
@@ -126,14 +123,13 @@ impl AdoptedMemory {
     ) -> Arc<Self> {
         pool.adopted_memory_counters.record_adopted(bytes);
         Arc::new(Self {
-            #[cfg(feature = "verbs")]
             registrations: Mutex::default(),
             pool,
             start,
             bytes,
             is_writable,
             dma_buf,
-            _owner: owner,
+            owner,
         })
     }
 
@@ -155,7 +151,6 @@ impl AdoptedMemory {
     }
 
     /// Returns the DMA-BUF, or `None` if this is host memory.
-    #[cfg_attr(not(feature = "verbs"), allow(dead_code))]
     pub(crate) fn dma_buf(&self) -> Option<&DmaBuf> {
         self.dma_buf.as_ref()
     }
@@ -170,5 +165,11 @@ impl Drop for AdoptedMemory {
         self.pool
             .adopted_memory_counters
             .record_released(self.bytes);
+        // A caller's memory is released at once, because the caller may be waiting to reuse it.
+        if self.owner.is::<ExportMapping>() {
+            let registrations = std::mem::take(self.registrations.get_mut());
+            let owner = std::mem::replace(&mut self.owner, Box::new(()));
+            release((registrations, owner), self.bytes);
+        }
     }
 }

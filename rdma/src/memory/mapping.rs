@@ -5,7 +5,6 @@
 //! truncating it or writing to it.
 #![allow(unsafe_code)] // All registered memory comes from the mmap calls here.
 
-#[cfg(feature = "verbs")]
 use super::partitions::NumaPartition;
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, ftruncate, memfd_create};
 use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap, munmap};
@@ -28,7 +27,8 @@ const HUGE_PAGE_BYTES: usize = 2 << 20;
 pub(crate) struct SealedMapping {
     base_address: NonNull<u8>,
     bytes: usize,
-    memfd: OwnedFd,
+    /// `None` after `close_file`.
+    memfd: Option<OwnedFd>,
 }
 
 // SAFETY: the mapping is plain memory, valid on every thread until `drop` unmaps it. The wrapping
@@ -59,7 +59,6 @@ impl SealedMapping {
 
     /// Like `create_with_transparent_huge_pages`, but also sets NUMA preferences. Each of
     /// `partitions` names a page range of the mapping and the NUMA node that should hold it.
-    #[cfg(feature = "verbs")]
     pub(super) fn create_on_numa_nodes(
         name: &str,
         bytes: usize,
@@ -75,7 +74,6 @@ impl SealedMapping {
     /// Like `create_on_numa_nodes`, but uses reserved huge pages (hugetlb) if there are enough.
     /// They speed up address translation for RDMA devices and CPUs. A hugetlb mapping is fully
     /// resident from the start, and `shm` peers do not accept it.
-    #[cfg(feature = "verbs")]
     pub(super) fn create_preferring_hugetlb(
         name: &str,
         bytes: usize,
@@ -87,7 +85,6 @@ impl SealedMapping {
         })
     }
 
-    #[cfg(feature = "verbs")]
     fn create_with_hugetlb(
         name: &str,
         bytes: usize,
@@ -113,7 +110,6 @@ impl SealedMapping {
     /// Faults in all pages now, so that a shortage of huge pages is reported as an error.
     /// Otherwise, in a cgroup that allows no huge pages, the first access would raise SIGBUS.
     /// `fallocate` is not used, because it would ignore the preferred NUMA node.
-    #[cfg(feature = "verbs")]
     fn prefault_pages(&self) -> io::Result<()> {
         // SAFETY: the range is this mapping, and the advice changes no contents.
         unsafe {
@@ -127,7 +123,6 @@ impl SealedMapping {
     }
 
     /// Returns whether the memfd's seals make a new writable mapping fail.
-    #[cfg(any(test, feature = "verbs"))]
     fn rejects_writable_mappings(&self) -> bool {
         let protection = ProtFlags::READ | ProtFlags::WRITE;
         // SAFETY: if the call succeeds, it creates a fresh mapping at an address that the kernel
@@ -138,7 +133,7 @@ impl SealedMapping {
                 self.bytes,
                 protection,
                 MapFlags::SHARED,
-                &self.memfd,
+                self.file(),
                 0,
             )
         }) else {
@@ -174,9 +169,9 @@ impl SealedMapping {
         let mapping = Self {
             base_address,
             bytes,
-            memfd,
+            memfd: Some(memfd),
         };
-        fcntl_add_seals(&mapping.memfd, REQUIRED_SEALS)?;
+        fcntl_add_seals(mapping.file(), REQUIRED_SEALS)?;
         Ok(mapping)
     }
 
@@ -197,7 +192,6 @@ impl SealedMapping {
 
     /// Sets the preferred NUMA node for a partition. The partition's pages must not be resident
     /// yet. Failure only costs performance.
-    #[cfg(feature = "verbs")]
     fn set_preferred_numa_node(&self, partition: &NumaPartition) {
         const MPOL_PREFERRED: libc::c_long = 1; // From linux/mempolicy.h.
         let mut node_mask = [0u64; 16];
@@ -242,7 +236,15 @@ impl SealedMapping {
 
     /// Returns the memfd, which is passed to `shm` peers.
     pub(crate) fn file(&self) -> BorrowedFd<'_> {
-        self.memfd.as_fd()
+        let Some(memfd) = &self.memfd else {
+            unreachable!("the memfd of a mapping was used after it was closed")
+        };
+        memfd.as_fd()
+    }
+
+    /// Frees the file descriptor, once the only peer has received it. The memory stays mapped.
+    pub(crate) fn close_file(&mut self) {
+        self.memfd = None;
     }
 }
 
@@ -282,7 +284,6 @@ mod tests {
             // SAFETY: the address is inside the mapping, and there are no writers.
             assert_eq!(unsafe { mapping.base_address().add(bytes - 1).read() }, 0);
         }
-        #[cfg(feature = "verbs")]
         for bytes in [HUGE_PAGE_BYTES, HUGE_PAGE_BYTES + 4096] {
             let page_count = (bytes / 4096) as u32;
             let mapping = SealedMapping::create_preferring_hugetlb(
@@ -314,7 +315,7 @@ mod tests {
             SealedMapping {
                 base_address: NonNull::new(base_address.cast()).unwrap(),
                 bytes: 4096,
-                memfd,
+                memfd: Some(memfd),
             }
         };
         assert!(

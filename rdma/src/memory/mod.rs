@@ -21,6 +21,7 @@ mod partitions;
 mod parts;
 mod pool;
 mod region;
+pub(crate) mod release;
 
 pub(crate) use buffer::Keepalive;
 pub use buffer::{Buffer, Frozen};
@@ -28,7 +29,6 @@ pub use counters::AdoptedMemoryStats;
 pub use device::{DeviceMemory, DeviceRegion};
 pub use export::{Export, ExportBuffer};
 pub(crate) use host::AdoptedMemory;
-#[cfg(feature = "verbs")]
 pub(crate) use host::DmaBuf;
 pub use host::HostMemory;
 pub(crate) use mapping::{REQUIRED_SEALS, SealedMapping};

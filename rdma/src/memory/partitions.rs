@@ -4,7 +4,6 @@
 //! The pool remains a single mapping, with one memory registration per RDMA device. If there is
 //! only one partition, the allocator ignores NUMA preferences.
 
-#[cfg(feature = "verbs")]
 use super::PAGE_BYTES;
 use std::ops::Range;
 
@@ -19,7 +18,6 @@ pub(super) struct NumaPartition {
 }
 
 impl NumaPartition {
-    #[cfg(feature = "verbs")]
     pub(super) fn bytes(&self) -> Range<usize> {
         self.page_range.start as usize * PAGE_BYTES..self.page_range.end as usize * PAGE_BYTES
     }

@@ -27,7 +27,6 @@ impl Pool {
         })
     }
 
-    #[cfg(feature = "verbs")]
     pub(crate) fn create_on_numa_nodes(
         name: &str,
         bytes: usize,
@@ -40,7 +39,6 @@ impl Pool {
 
     /// Like `create_on_numa_nodes`, but uses reserved huge pages (hugetlb) if there are enough.
     /// Shared-memory (`shm`) peers cannot map such a pool.
-    #[cfg(feature = "verbs")]
     pub(crate) fn create_preferring_hugetlb(
         name: &str,
         bytes: usize,
@@ -64,7 +62,6 @@ impl Pool {
     }
 
     /// Returns a handle to the same pool that prefers the given NUMA node.
-    #[cfg(feature = "verbs")]
     pub(crate) fn with_preferred_numa_node(&self, numa_node: Option<usize>) -> Self {
         Self {
             page_pool: self.page_pool.clone(),
@@ -216,7 +213,6 @@ mod tests {
         assert_eq!(pool.free_bytes(), pool.capacity_bytes());
     }
 
-    #[cfg(feature = "verbs")]
     #[tokio::test]
     async fn prefers_local_numa_partition() {
         const PARTITION_BYTES: usize = 2 << 20;

@@ -103,6 +103,10 @@ impl LocalControlBlock {
         self.mapping.file()
     }
 
+    pub(super) fn close_file(&mut self) {
+        self.mapping.close_file();
+    }
+
     fn atomic_word(&self, word: ControlWord) -> &AtomicU64 {
         // SAFETY: every `ControlWord` is an 8-byte aligned offset inside the mapping, which lives
         // as long as `self`, and these bytes are accessed as atomics only.

@@ -94,12 +94,13 @@ pub(crate) struct ShmLink {
 impl ShmLink {
     fn start(
         queue_pair: QueuePair,
-        own_control: LocalControlBlock,
+        mut own_control: LocalControlBlock,
         wake_event: WakeEvent,
         peer_resources: setup::PeerResources,
         socket: UnixStream,
         role: Role,
     ) -> Arc<Self> {
+        own_control.close_file();
         let setup::PeerResources {
             control,
             pool,

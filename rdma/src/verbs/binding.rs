@@ -4,8 +4,8 @@
 
 use super::ffi::{MemoryRegion, MemoryWindow};
 use crate::engine::grants::AccessRight;
+use crate::verbs::sys::{ibv_access_flags, ibv_mr, ibv_mw};
 use parking_lot::Mutex;
-use rdma_sys::{ibv_access_flags, ibv_mr, ibv_mw};
 use std::ptr::null_mut;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -11,7 +11,7 @@ use super::context::{Context, claim_devices_for_process};
 use super::ffi::set_non_blocking;
 use super::message::{GREETING_BYTES, Greeting};
 use super::return_code::check_return_code;
-use rdma_sys::{
+use crate::verbs::sys::{
     rdma_accept, rdma_ack_cm_event, rdma_bind_addr, rdma_cm_event,
     rdma_cm_event_type as event_type, rdma_cm_id, rdma_conn_param, rdma_connect,
     rdma_create_event_channel, rdma_create_id, rdma_destroy_event_channel, rdma_destroy_id,
@@ -126,6 +126,12 @@ impl CmId {
     pub(super) fn context(&self) -> Option<Context> {
         // SAFETY: a live id.
         NonNull::new(unsafe { (*self.as_ptr()).verbs }).map(Context)
+    }
+
+    /// Returns the number of the device's port that this CM id uses.
+    pub(super) fn port(&self) -> u8 {
+        // SAFETY: a live id.
+        unsafe { (*self.as_ptr()).port_num }
     }
 
     /// Rejects the connection request.
@@ -336,8 +342,7 @@ pub(super) fn device_port_for(address: IpAddr) -> io::Result<(Context, u8)> {
     // SAFETY: a live id; the address is copied.
     check_return_code(unsafe { rdma_bind_addr(id.as_ptr(), (&raw mut sockaddr).cast()) })?;
     let context = id.context().ok_or(io::ErrorKind::AddrNotAvailable)?;
-    // SAFETY: a live id, which is bound.
-    Ok((context, unsafe { (*id.as_ptr()).port_num }))
+    Ok((context, id.port()))
 }
 
 /// Returns the exponent `n` of the local ACK timeout (4.096 µs × 2^n), adjusted for the process's

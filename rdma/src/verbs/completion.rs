@@ -13,8 +13,8 @@
 use super::context::{Context, OpenDevice};
 use super::ffi::{CompletionChannel, CompletionQueue};
 use super::threads::runtime_for_numa_node;
+use crate::verbs::sys::ibv_wc;
 use parking_lot::{Mutex, RwLock};
-use rdma_sys::ibv_wc;
 use std::collections::HashMap;
 use std::io;
 use std::mem::zeroed;
@@ -26,8 +26,8 @@ use tokio::io::unix::AsyncFd;
 use tokio::task::JoinHandle;
 
 /// Entries per completion queue. Once connections have reserved all of a queue's entries, another
-/// queue is created.
-const CQ_ENTRIES_MAX: u32 = 8192;
+/// queue is created. mlx5 adds one entry, and rounds up to a power of two.
+const CQ_ENTRIES_MAX: u32 = 8191;
 /// Maximum number of completions fetched per poll.
 const POLL_BATCH_SIZE: usize = 32;
 

@@ -4,9 +4,9 @@
 //! Invariant: a device stays open as long as any object created from it exists.
 
 use super::return_code::check_return_code;
-use rdma_sys::{
-    ibv_context, ibv_device_attr, ibv_get_device_name, ibv_query_device, rdma_free_devices,
-    rdma_get_devices,
+use crate::verbs::sys::{
+    ibv_context, ibv_device_attr, ibv_get_device_name, ibv_query_device, load_libraries,
+    rdma_free_devices, rdma_get_devices,
 };
 use std::ffi::CStr;
 use std::io;
@@ -22,9 +22,10 @@ use std::sync::atomic::{AtomicU32, Ordering};
 static OWNER_PID: AtomicU32 = AtomicU32::new(0);
 const USED_AFTER_FORK_MESSAGE: &str = "the RDMA devices were opened before a fork, so this child process cannot use them: start processes with spawn or forkserver";
 
-/// Records this process as the owner of the RDMA devices, unless they already have an owner. Fails
-/// if a parent process became the owner before forking.
+/// Loads the libraries, and records this process as the owner of the RDMA devices, unless they
+/// already have an owner. Fails if a parent process became the owner before forking.
 pub(super) fn claim_devices_for_process() -> io::Result<()> {
+    load_libraries().map_err(io::Error::other)?;
     let _ = OWNER_PID.compare_exchange(0, std::process::id(), Ordering::Relaxed, Ordering::Relaxed);
     check_not_forked().map_err(io::Error::other)
 }

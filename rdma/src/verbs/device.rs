@@ -11,13 +11,15 @@
 
 use super::completion::{CompletionHandlerTable, CompletionPoller, CqReservation};
 use super::context::{Context, OpenDevice, check_not_forked};
+use super::events::DeviceEvents;
 use super::ffi::{Access, MemoryRegion, MemoryWindow, ProtectionDomain, device_names};
 use super::message::SLOT_BYTES;
+use super::sys::{ibv_device_cap_flags, load_libraries};
 use crate::Unavailable;
 use crate::engine::grants::ADDRESS_BASE;
+use crate::list_ports;
 use crate::memory::{PAGE_BYTES, Pool, SealedMapping};
 use parking_lot::Mutex;
-use rdma_sys::ibv_device_cap_flags;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -39,13 +41,19 @@ pub(super) const SYSFS_DEVICES_DIR: &str = "/sys/class/infiniband";
 /// Checks that this machine has an RDMA device that this process may use.
 pub(crate) fn available() -> Result<(), Unavailable> {
     check_not_forked().map_err(Unavailable::new)?;
-    match device_names() {
-        Ok(names) if !names.is_empty() => Ok(()),
-        Ok(_) => Err(Unavailable::new("this machine has no RDMA device")),
-        Err(error) => Err(Unavailable::new(format!(
-            "this machine has no RDMA device (listing the devices failed: {error})"
-        ))),
-    }
+    let reason = match device_names() {
+        Ok(names) if !names.is_empty() => return Ok(()),
+        _ if list_ports(Path::new("/")).is_empty() => "this machine has no RDMA device".to_owned(),
+        _ if let Err(error) = load_libraries() => {
+            format!("the RDMA libraries are missing: install libibverbs, librdmacm and their providers ({error})")
+        }
+        _ if !Path::new("/dev/infiniband").exists() => {
+            "/dev/infiniband is missing: load the kernel modules ib_uverbs and rdma_ucm, or pass the devices to the container".to_owned()
+        }
+        Ok(_) => "libibverbs has no driver for this machine's RDMA devices: install ibverbs-providers".to_owned(),
+        Err(error) => format!("failed to list the RDMA devices: {error}"),
+    };
+    Err(Unavailable::new(reason))
 }
 
 /// The mechanism that limits a peer's access to the granted range.
@@ -172,6 +180,7 @@ pub(super) struct Device {
     /// Maximum number of outstanding READs per connection and direction.
     pub(super) max_outstanding_reads: u8,
     pub(super) completion_handlers: Arc<CompletionHandlerTable>,
+    pub(super) events: Arc<DeviceEvents>,
     pub(super) pool: Pool,
 }
 
@@ -196,7 +205,7 @@ impl Device {
             // SAFETY: the pool's mapping outlives the region, because `Device` drops its pool after
             // the pool's registration.
             unsafe {
-                MemoryRegion::register_with_relaxed_ordering(
+                MemoryRegion::register(
                     &protection_domain,
                     base_address,
                     bytes,
@@ -229,6 +238,7 @@ impl Device {
         );
         Ok(Arc::new(Self {
             numa_node: device_numa_node(&open_device.name()),
+            events: DeviceEvents::of(&open_device),
             open_device,
             pollers: Mutex::default(),
             pollers_max,

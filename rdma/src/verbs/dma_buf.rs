@@ -3,26 +3,20 @@
 
 use super::ffi::{Access, MemoryRegion, ProtectionDomain};
 use crate::memory::DmaBuf;
-use rdma_sys::{ibv_mr, ibv_pd};
+use crate::verbs::sys::{LIBIBVERBS, Library, ibv_mr, ibv_pd};
 use std::ffi::c_int;
 use std::io;
 use std::os::fd::AsRawFd as _;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, LazyLock};
 
 /// The signature of `ibv_reg_dmabuf_mr`. Its parameters are the protection domain, offset, length,
 /// I/O virtual address, file descriptor and access flags.
 type RegisterFn = unsafe extern "C" fn(*mut ibv_pd, u64, usize, u64, c_int, c_int) -> *mut ibv_mr;
 
-fn resolve_register_fn() -> Option<RegisterFn> {
-    static REGISTER_FN: OnceLock<Option<RegisterFn>> = OnceLock::new();
-    *REGISTER_FN.get_or_init(|| {
-        // SAFETY: this only looks up a symbol in the loaded libraries.
-        let symbol = unsafe { libc::dlsym(libc::RTLD_DEFAULT, c"ibv_reg_dmabuf_mr".as_ptr()) };
-        // SAFETY: if the symbol exists, it has this type (libibverbs/verbs.h).
-        (!symbol.is_null())
-            .then(|| unsafe { std::mem::transmute::<*mut libc::c_void, RegisterFn>(symbol) })
-    })
-}
+static REGISTER_FN: LazyLock<Result<RegisterFn, String>> = LazyLock::new(|| {
+    // SAFETY: the type is that of libibverbs/verbs.h.
+    unsafe { Library::open(LIBIBVERBS)?.function("ibv_reg_dmabuf_mr") }
+});
 
 /// Registers `length` bytes of `dma_buf`, starting at `start_offset`. Peers see them at
 /// `remote_address`.
@@ -34,24 +28,26 @@ pub(super) fn register(
     remote_address: u64,
     access: Access,
 ) -> io::Result<MemoryRegion> {
-    let register_fn = resolve_register_fn().ok_or_else(|| {
-        io::Error::other(
-            "DMA-BUF registration needs rdma-core 34 or later; the installed libibverbs is older",
-        )
+    let register_fn = REGISTER_FN.as_ref().map_err(|error| {
+        io::Error::other(format!(
+            "DMA-BUF registration needs rdma-core 34 or later: {error}"
+        ))
     })?;
     let dma_buf_offset = dma_buf.offset + start_offset as u64;
     let fd = dma_buf.file.as_raw_fd();
-    // SAFETY: the protection domain and the file descriptor are live. The kernel checks the range,
-    // and keeps the memory alive for as long as the region exists.
-    unsafe {
-        let raw_mr = register_fn(
-            protection_domain.as_ptr(),
-            dma_buf_offset,
-            length,
-            remote_address,
-            fd,
-            access.flags(),
-        );
-        MemoryRegion::from_raw(raw_mr, protection_domain)
-    }
+    MemoryRegion::register_relaxed(access, |flags| {
+        // SAFETY: the protection domain and the file descriptor are live. The kernel checks the range,
+        // and keeps the memory alive for as long as the region exists.
+        unsafe {
+            let raw_mr = register_fn(
+                protection_domain.as_ptr(),
+                dma_buf_offset,
+                length,
+                remote_address,
+                fd,
+                flags,
+            );
+            MemoryRegion::from_raw(raw_mr, protection_domain)
+        }
+    })
 }

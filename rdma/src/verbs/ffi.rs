@@ -10,12 +10,12 @@
 
 use super::context::{Context, OpenDevice};
 use super::return_code::check_return_code;
-use rdma_sys::{
+use crate::verbs::sys::{
     ibv_access_flags, ibv_ack_cq_events, ibv_alloc_mw, ibv_alloc_pd, ibv_comp_channel, ibv_cq,
     ibv_create_comp_channel, ibv_create_cq, ibv_dealloc_mw, ibv_dealloc_pd, ibv_dereg_mr,
     ibv_destroy_comp_channel, ibv_destroy_cq, ibv_free_device_list, ibv_get_cq_event,
     ibv_get_device_list, ibv_get_device_name, ibv_mr, ibv_mw, ibv_mw_type, ibv_pd, ibv_poll_cq,
-    ibv_reg_mr_iova, ibv_req_notify_cq, ibv_wc,
+    ibv_reg_mr_iova, ibv_req_notify_cq, ibv_wc, load_libraries,
 };
 use std::ffi::{CStr, c_int, c_void};
 use std::io;
@@ -38,6 +38,7 @@ pub(super) fn set_non_blocking(fd: BorrowedFd<'_>) -> io::Result<()> {
 
 /// Returns the names of this machine's RDMA devices.
 pub(super) fn device_names() -> io::Result<Vec<String>> {
+    load_libraries().map_err(io::Error::other)?;
     let mut device_count = 0;
     // SAFETY: the list is read only up to its count, and freed once, after the names are copied.
     unsafe {
@@ -98,6 +99,30 @@ impl Drop for ProtectionDomain {
 pub(super) static FIRMWARE_COMMAND_COUNT: std::sync::atomic::AtomicU64 =
     std::sync::atomic::AtomicU64::new(0);
 
+/// A registration or deregistration by this process.
+#[cfg(test)]
+pub(super) struct RegistrationRecord {
+    pub(super) bytes: usize,
+    /// `None` for a deregistration.
+    pub(super) flags: Option<i32>,
+    pub(super) thread: std::thread::Thread,
+}
+
+#[cfg(test)]
+pub(super) static REGISTRATION_LOG: parking_lot::Mutex<Vec<RegistrationRecord>> =
+    parking_lot::Mutex::new(Vec::new());
+
+#[cfg(test)]
+impl RegistrationRecord {
+    fn push(region: &MemoryRegion, flags: Option<i32>) {
+        REGISTRATION_LOG.lock().push(Self {
+            bytes: region.bytes(),
+            flags,
+            thread: std::thread::current(),
+        });
+    }
+}
+
 fn count_firmware_command() {
     #[cfg(test)]
     FIRMWARE_COMMAND_COUNT.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
@@ -120,6 +145,8 @@ pub(super) enum Access {
     RemoteWrite,
     /// Local access, and remote reads through any queue pair of the protection domain.
     RemoteRead,
+    /// Both `RemoteWrite` and `RemoteRead`.
+    RemoteReadWrite,
     /// Like `LocalAndWindows`, for read-only memory.
     LocalReadAndWindows,
     /// Like `RemoteRead`, for read-only memory.
@@ -127,10 +154,6 @@ pub(super) enum Access {
     /// Like `Local`, for read-only memory.
     LocalRead,
 }
-
-/// The value of `IBV_ACCESS_RELAXED_ORDERING` in libibverbs/verbs.h. The Rust bindings lack this
-/// constant.
-const RELAXED_ORDERING: i32 = 1 << 20;
 
 impl Access {
     pub(super) fn flags(self) -> i32 {
@@ -140,6 +163,11 @@ impl Access {
             Self::Local => local_write_flag,
             Self::RemoteWrite => local_write_flag | ibv_access_flags::IBV_ACCESS_REMOTE_WRITE,
             Self::RemoteRead => local_write_flag | ibv_access_flags::IBV_ACCESS_REMOTE_READ,
+            Self::RemoteReadWrite => {
+                local_write_flag
+                    | ibv_access_flags::IBV_ACCESS_REMOTE_WRITE
+                    | ibv_access_flags::IBV_ACCESS_REMOTE_READ
+            }
             Self::LocalReadAndWindows => ibv_access_flags::IBV_ACCESS_MW_BIND,
             Self::RemoteReadOfReadOnlyMemory => ibv_access_flags::IBV_ACCESS_REMOTE_READ,
             Self::LocalRead => ibv_access_flags(0),
@@ -173,57 +201,44 @@ impl MemoryRegion {
         iova: u64,
         access: Access,
     ) -> io::Result<Self> {
-        // SAFETY: guaranteed by the caller.
-        unsafe {
-            Self::register_with_flags(protection_domain, start_ptr, bytes, iova, access.flags())
-        }
+        Self::register_relaxed(access, |flags| {
+            // SAFETY: the domain is live, and the caller guarantees that the memory is valid.
+            unsafe {
+                let raw_mr = ibv_reg_mr_iova(
+                    protection_domain.as_ptr(),
+                    start_ptr.cast(),
+                    bytes,
+                    iova,
+                    flags,
+                );
+                Self::from_raw(raw_mr, protection_domain)
+            }
+        })
     }
 
-    /// Like `register`, but with PCIe relaxed ordering, which lets the device write bytes in any
-    /// order. Falls back to strict ordering on older kernels.
+    /// Calls `register` with the flags for `access` and for PCIe relaxed ordering, which lets the
+    /// device write bytes in any order. Falls back to strict ordering on older kernels.
     ///
-    /// Relaxed ordering is safe because callers read the memory only after a completion. The device
-    /// writes the completion with strict ordering, so the completion cannot overtake the data.
-    ///
-    /// # Safety
-    /// As for [`MemoryRegion::register`].
-    pub(super) unsafe fn register_with_relaxed_ordering(
-        protection_domain: &Arc<ProtectionDomain>,
-        start_ptr: *mut u8,
-        bytes: usize,
-        iova: u64,
+    /// Relaxed ordering is safe because memory is read only after a completion or a deregistration.
+    /// The device writes a completion with strict ordering, so it cannot overtake the data.
+    pub(super) fn register_relaxed(
         access: Access,
+        register: impl Fn(i32) -> io::Result<Self>,
     ) -> io::Result<Self> {
-        let relaxed_flags = access.flags() | RELAXED_ORDERING;
-        // SAFETY: guaranteed by the caller.
-        unsafe {
-            Self::register_with_flags(protection_domain, start_ptr, bytes, iova, relaxed_flags)
-                .or_else(|_| Self::register(protection_domain, start_ptr, bytes, iova, access))
-        }
+        let register = |flags| {
+            count_firmware_command();
+            let region = register(flags)?;
+            #[cfg(test)]
+            RegistrationRecord::push(&region, Some(flags));
+            Ok(region)
+        };
+        let relaxed_ordering = ibv_access_flags::IBV_ACCESS_RELAXED_ORDERING.0 as i32;
+        register(access.flags() | relaxed_ordering).or_else(|_: io::Error| register(access.flags()))
     }
 
-    /// # Safety
-    /// As for [`MemoryRegion::register`].
-    unsafe fn register_with_flags(
-        protection_domain: &Arc<ProtectionDomain>,
-        start_ptr: *mut u8,
-        bytes: usize,
-        iova: u64,
-        flags: i32,
-    ) -> io::Result<Self> {
-        count_firmware_command();
-        // SAFETY: the domain is live, and the caller guarantees that the memory is valid.
-        let raw_mr = unsafe {
-            ibv_reg_mr_iova(
-                protection_domain.as_ptr(),
-                start_ptr.cast::<c_void>(),
-                bytes,
-                iova,
-                flags,
-            )
-        };
-        // SAFETY: a region of this domain, or null.
-        unsafe { Self::from_raw(raw_mr, protection_domain) }
+    pub(super) fn bytes(&self) -> usize {
+        // SAFETY: a live region.
+        unsafe { (*self.raw_mr.as_ptr()).length }
     }
 
     /// Takes ownership of a region that libibverbs returned. If `raw_mr` is null, returns the last
@@ -278,6 +293,8 @@ impl MemoryRegion {
 
 impl Drop for MemoryRegion {
     fn drop(&mut self) {
+        #[cfg(test)]
+        RegistrationRecord::push(self, None);
         count_firmware_command();
         // SAFETY: we registered the region. Any windows bound to it are already dropped, because
         // every struct that holds both a window and its region declares the window first.
@@ -307,9 +324,9 @@ impl MemoryWindow {
         // SAFETY: a live domain.
         let raw_mw =
             unsafe { ibv_alloc_mw(protection_domain.as_ptr(), ibv_mw_type::IBV_MW_TYPE_2) };
-        let raw_mw = raw_mw.ok_or(io::ErrorKind::Unsupported)?;
         Ok(Self {
-            raw_mw: non_null_or_last_os_error(raw_mw)?,
+            raw_mw: NonNull::new(raw_mw)
+                .ok_or_else(|| io::Error::other("the device provided no memory window"))?,
             _protection_domain: protection_domain.clone(),
         })
     }

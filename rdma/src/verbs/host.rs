@@ -23,12 +23,16 @@ use std::time::{Duration, Instant};
 const REGISTRATION_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The registration of a whole `AdoptedMemory` with one device.
-pub(super) struct AdoptedMemoryRegistration(MemoryRegion);
+pub(super) struct AdoptedMemoryRegistration {
+    pub(super) region: MemoryRegion,
+    /// False for a mapping without write permission. See [`is_read_only_mapping_error`].
+    pub(super) allows_windows: bool,
+}
 
-impl AdoptedMemoryRegistration {
-    pub(super) fn region(&self) -> &MemoryRegion {
-        &self.0
-    }
+/// Whether a registration for memory windows failed because the mapping is read-only, as that of
+/// `np.memmap` is. Linux pins such a registration's pages for writing (`ib_access_writable`).
+pub(super) fn is_read_only_mapping_error(error: &io::Error) -> bool {
+    error.raw_os_error() == Some(libc::EFAULT)
 }
 
 impl Device {
@@ -43,7 +47,7 @@ impl Device {
             .iter()
             .filter_map(|entry| entry.clone().downcast::<AdoptedMemoryRegistration>().ok());
         if let Some(existing_registration) =
-            registrations.find(|entry| entry.0.belongs_to(&self.protection_domain))
+            registrations.find(|entry| entry.region.belongs_to(&self.protection_domain))
         {
             return Ok(existing_registration);
         }
@@ -64,7 +68,7 @@ impl Device {
         let iova = ADDRESS_BASE + adopted_memory.offset() as u64;
         // SAFETY: `adopted_memory` keeps the memory alive, and drops its registrations before it
         // releases the memory.
-        let region = unsafe {
+        let register = |access| unsafe {
             MemoryRegion::register(
                 &self.protection_domain,
                 adopted_memory.start().as_ptr(),
@@ -73,15 +77,24 @@ impl Device {
                 access,
             )
         };
+        let mut region = register(access);
+        let is_read_only_mapping = access == Access::LocalReadAndWindows
+            && region.as_ref().is_err_and(is_read_only_mapping_error);
+        if is_read_only_mapping {
+            region = register(Access::LocalRead);
+        }
         let region = region.inspect_err(|error| {
             tracing::warn!(
                 %error,
                 bytes = adopted_memory.bytes(),
-                "failed to register caller-owned memory with the RDMA device"
+                "failed to register caller-owned memory with the RDMA device; copying its data instead"
             );
             registration_state.last_failure_at = Some(Instant::now());
         })?;
-        let registration = Arc::new(AdoptedMemoryRegistration(region));
+        let registration = Arc::new(AdoptedMemoryRegistration {
+            region,
+            allows_windows: !is_read_only_mapping,
+        });
         adopted_memory.counters().record_registration();
         registration_state.entries.push(registration.clone());
         Ok(registration)
@@ -96,7 +109,7 @@ impl Device {
             .iter()
             .filter_map(|entry| entry.downcast_ref::<AdoptedMemoryRegistration>());
         registrations
-            .find(|entry| entry.0.belongs_to(&self.protection_domain))
-            .map(|entry| entry.0.local_key())
+            .find(|entry| entry.region.belongs_to(&self.protection_domain))
+            .map(|entry| entry.region.local_key())
     }
 }

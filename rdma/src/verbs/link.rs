@@ -36,9 +36,9 @@ use crate::engine::grants::ADDRESS_BASE;
 use crate::engine::send_queue::{CompletionSender, Operation};
 use crate::engine::{QueuePair, ShutdownSignal};
 use crate::memory::AdoptedMemory;
+use crate::verbs::sys::{ibv_wc, ibv_wc_status as status};
 use bytes::Bytes;
 use parking_lot::Mutex;
-use rdma_sys::{ibv_wc, ibv_wc_status as status};
 use state::{
     ByeState, ControlRequest, DataRequest, Phase, PostedRequestKind, QueuedRequest, State,
 };

@@ -24,13 +24,13 @@
 
 use crate::OperationError;
 
-pub(super) const HEADER_BYTES: usize = 8;
+pub(crate) const HEADER_BYTES: usize = 8;
 /// Maximum payload of one fragment.
-pub(super) const FRAGMENT_BYTES_MAX: usize = 4096;
+pub(crate) const FRAGMENT_BYTES_MAX: usize = 4096;
 /// Size of one message slot. A slot is the buffer for one receive, or for one SEND that is too long
 /// to send inline.
-pub(super) const SLOT_BYTES: usize = HEADER_BYTES + FRAGMENT_BYTES_MAX;
-pub(super) const GREETING_BYTES: usize = 12;
+pub(crate) const SLOT_BYTES: usize = HEADER_BYTES + FRAGMENT_BYTES_MAX;
+pub(crate) const GREETING_BYTES: usize = 12;
 
 const GREETING_MAGIC: [u8; 4] = *b"10-4";
 const GREETING_VERSION: u8 = 1;
@@ -38,14 +38,14 @@ const GREETING_VERSION: u8 = 1;
 const RECIPIENT_OPERATION_FLAG: u32 = 0x100;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Header {
-    pub(super) kind: Kind,
+pub(crate) struct Header {
+    pub(crate) kind: Kind,
     /// Number of receives that the sender has reposted since it last returned credits.
-    pub(super) returned_credits: u16,
+    pub(crate) returned_credits: u16,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Kind {
+pub(crate) enum Kind {
     /// The payload is a fragment of a message.
     Fragment {
         is_last: bool,
@@ -57,7 +57,7 @@ pub(super) enum Kind {
 
 /// The content of a connection's final message: the reason for closing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Bye {
+pub(crate) enum Bye {
     /// Orderly shutdown.
     Closed,
     /// An operation of the `Bye`'s sender failed in a way that the device cannot detect. For
@@ -68,7 +68,7 @@ pub(super) enum Bye {
 }
 
 impl Header {
-    pub(super) fn encode(self) -> [u8; HEADER_BYTES] {
+    pub(crate) fn encode(self) -> [u8; HEADER_BYTES] {
         let (kind_byte, flags, error_code) = match self.kind {
             Kind::Fragment { is_last } => (1, u8::from(is_last), 0),
             Kind::Credits => (2, 0, 0),
@@ -86,7 +86,7 @@ impl Header {
     }
 
     /// Returns the header and the payload, or `None` for any input that `encode` cannot produce.
-    pub(super) fn decode(bytes: &[u8]) -> Option<(Self, &[u8])> {
+    pub(crate) fn decode(bytes: &[u8]) -> Option<(Self, &[u8])> {
         let (header_bytes, payload) = bytes.split_first_chunk::<HEADER_BYTES>()?;
         let [kind_byte, flags, credits_low, credits_high, ..] = *header_bytes;
         let error_code = u32::from_le_bytes(*header_bytes.last_chunk()?);
@@ -116,13 +116,13 @@ impl Header {
 /// The first message from each end. It travels as private data in the connection manager's request
 /// or reply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Greeting {
+pub(crate) struct Greeting {
     /// The number of receives that the peer may consume before it gets any credits back.
-    pub(super) initial_credits: u16,
+    pub(crate) initial_credits: u16,
 }
 
 impl Greeting {
-    pub(super) fn encode(self) -> [u8; GREETING_BYTES] {
+    pub(crate) fn encode(self) -> [u8; GREETING_BYTES] {
         let mut bytes = [0; GREETING_BYTES];
         bytes[..4].copy_from_slice(&GREETING_MAGIC);
         bytes[4..6].copy_from_slice(&[GREETING_VERSION, GREETING_BYTES as u8]);
@@ -132,7 +132,7 @@ impl Greeting {
 
     /// Decodes a greeting, ignoring the zero padding that the connection manager appends. Returns
     /// `None` if the greeting is malformed or has another version.
-    pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let greeting_bytes = bytes.first_chunk::<GREETING_BYTES>()?;
         let initial_credits = u16::from_le_bytes(*greeting_bytes.get(6..)?.first_chunk()?);
         let greeting = Self { initial_credits };

@@ -29,18 +29,21 @@ mod completion;
 mod context;
 mod device;
 mod dma_buf;
+mod events;
 mod ffi;
 pub(crate) mod foreign;
 mod host;
 mod link;
-mod message;
+pub(crate) mod message;
 mod queue_pair;
 mod return_code;
 mod setup;
 mod stream;
+mod sys;
 mod threads;
 
 pub(crate) use device::{DeviceSet, available};
+pub(crate) use events::read_device_events;
 pub(crate) use link::VerbsLink;
 pub(crate) use setup::{
     ConnectRequest, PendingConnection, VerbsListener, accept_and_authenticate,

@@ -9,12 +9,12 @@ use super::cm::CmId;
 use super::completion::CqReservation;
 use super::device::{Device, RECEIVE_SLOT_COUNT};
 use super::return_code::check_return_code;
-use parking_lot::RwLock;
-use rdma_sys::{
+use crate::verbs::sys::{
     bind_mw_t, ibv_modify_qp, ibv_mw_bind_info, ibv_post_recv, ibv_post_send, ibv_qp, ibv_qp_attr,
     ibv_qp_attr_mask, ibv_qp_init_attr, ibv_qp_state, ibv_qp_type, ibv_query_qp, ibv_recv_wr,
     ibv_send_flags, ibv_send_wr, ibv_sge, ibv_wr_opcode, rdma_create_qp, rdma_destroy_qp, rdma_t,
 };
+use parking_lot::RwLock;
 use std::io;
 use std::mem::zeroed;
 use std::ptr::{NonNull, null_mut};
@@ -89,7 +89,7 @@ impl WorkRequest {
 }
 
 struct QueuePairPointers {
-    cm_id: NonNull<rdma_sys::rdma_cm_id>,
+    cm_id: NonNull<super::sys::rdma_cm_id>,
     qp: NonNull<ibv_qp>,
 }
 
@@ -162,6 +162,15 @@ impl DeviceQueuePair {
         check_return_code(unsafe {
             ibv_post_recv(pointers.qp.as_ptr(), &raw mut request, &raw mut bad_request)
         })
+    }
+
+    /// Returns the queue pair's number, or `None` if it is destroyed.
+    pub(super) fn number(&self) -> Option<u32> {
+        // SAFETY: a live queue pair, whose number never changes.
+        self.0
+            .read()
+            .as_ref()
+            .map(|pointers| unsafe { (*pointers.qp.as_ptr()).qp_num })
     }
 
     /// Returns whether the queue pair is in the error state or destroyed.

@@ -52,6 +52,7 @@ impl PendingConnection {
         encryption_state: ConnectionEncryption,
     ) -> Result<Arc<VerbsLink>, ConnectError> {
         let link = self.link.take().ok_or(ConnectError::Timeout)?;
+        link.preallocate_windows();
         // These two values are set only here, so `set` cannot fail.
         let _ = (
             link.pair.peer_private_data.set(peer_private_data),
@@ -97,7 +98,6 @@ fn create_link(
         u32::from(initial_credits),
     );
     link.post_all_receives()?;
-    link.preallocate_windows();
     Ok(link)
 }
 

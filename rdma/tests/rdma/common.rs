@@ -31,7 +31,6 @@ macro_rules! on_every_provider {
         }
         /// Run in a VM with an RDMA device:
         /// `tools/with-rxe -- target/release/deps/rdma-… --ignored`.
-        #[cfg(feature = "verbs")]
         mod verbs {
             $(#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
             #[ignore = "needs an RDMA device: tools/with-rxe"]

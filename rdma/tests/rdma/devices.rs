@@ -59,6 +59,43 @@ mod verbs {
         );
     }
 
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "needs an RDMA device: tools/with-rxe"]
+    async fn port_that_goes_down_is_reported() {
+        run_shell("ip link add rxe-net97 type dummy; ip addr add 10.97.0.1/24 dev rxe-net97");
+        run_shell("ip link set rxe-net97 up; rdma link add rxe97 type rxe netdev rxe-net97");
+        let domain = open(
+            Provider::Verbs,
+            &ClusterKey::generate(),
+            "server",
+            tunables(),
+        );
+        let listener = domain
+            .listen(&"verbs:10.97.0.1:0".parse().unwrap())
+            .await
+            .unwrap();
+        let is_reported = || {
+            let notices = tenfour_rdma::notices::current();
+            notices.iter().any(|notice| {
+                notice.is_warning
+                    && notice
+                        .text
+                        .starts_with("port 1 of the RDMA device rxe97 went down")
+            })
+        };
+        assert!(!is_reported());
+        run_shell("ip link set rxe-net97 down");
+        with_step_timeout(async {
+            while !is_reported() {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        })
+        .await;
+        drop((listener, domain));
+        // The deletion blocks until this process exits.
+        run_shell("ip link del rxe-net97 &");
+    }
+
     /// The server's domain registers its single buffer pool with both devices. Clients spread their
     /// connections over the devices, and avoid a device whose port is down.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

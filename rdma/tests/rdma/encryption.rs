@@ -462,7 +462,6 @@ async fn payloads_are_encrypted_over_shared_memory() {
     with_step_timeout(sealing_a_grant_decrypts_its_payload(Provider::Shm)).await;
 }
 
-#[cfg(feature = "verbs")]
 #[tokio::test]
 #[ignore = "needs an RDMA device: tools/with-rxe"]
 async fn payloads_are_encrypted_over_verbs() {

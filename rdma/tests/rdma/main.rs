@@ -7,7 +7,6 @@ mod common;
 
 mod conformance;
 mod conformance_rejections;
-#[cfg(feature = "verbs")]
 mod devices;
 mod encryption;
 mod foreign;

@@ -338,7 +338,6 @@ async fn a_paused_peer_times_out(provider: Provider) {
 
 /// An RDMA device executes READs and WRITEs even while the target process is paused. Only
 /// operations that need that process to run, such as SENDs, stall.
-#[cfg_attr(not(feature = "verbs"), allow(dead_code))]
 async fn verbs_write_to_a_paused_peer_succeeds_but_sends_fail() {
     let (parent, connection) =
         ParentWithPeer::spawn_peer(Provider::Verbs, "grants", common::tunables()).await;

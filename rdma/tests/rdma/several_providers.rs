@@ -53,7 +53,6 @@ async fn one_pool_serves_connections_of_every_provider() {
     assert_providers_share_one_pool(&SHM_AND_TCP).await;
 }
 
-#[cfg(feature = "verbs")]
 mod verbs {
     use super::*;
 

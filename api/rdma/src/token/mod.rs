@@ -64,6 +64,8 @@ use tenfour_types::rdma_token::headers::REPLY;
 use tenfour_types::rdma_token::{Psn, QueuePairToken, SessionId};
 use thiserror::Error;
 
+/// Maximum number of one user's connections and prepared transfers.
+const CONNECTIONS_PER_USER_MAX: usize = 256;
 /// Delay between a failure to open the RDMA device and the next attempt.
 const REOPEN_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval between checks that an open device still exists.
@@ -293,7 +295,8 @@ impl TokenService {
         match open_result.and_then(|open_result| open_result.map_err(|error| error.to_string())) {
             Ok(domain) => {
                 *self.pool.lock() = Some(domain.pool().clone());
-                let users = ConnectedUsers::new(user_share_units(domain.pool()));
+                let users =
+                    ConnectedUsers::new(user_share_units(domain.pool()), CONNECTIONS_PER_USER_MAX);
                 let open_device = Arc::new(OpenDevice { domain, users });
                 *device_state = DeviceState::Open(open_device.clone(), Instant::now());
                 Ok(open_device)

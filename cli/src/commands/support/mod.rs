@@ -178,7 +178,7 @@ async fn collect_bundle(cluster_location: &ClusterLocation) -> SupportBundle {
     bundle.add_file(
         "version.txt",
         "the version of this program",
-        concat!(env!("CARGO_PKG_VERSION"), "\n"),
+        format!("{}\n", crate::version::text()),
     );
     for (name, description, arguments) in [
         ("status.txt", "cluster status", &["status", "--verbose"][..]),

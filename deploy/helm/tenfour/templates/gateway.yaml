@@ -33,6 +33,9 @@ spec:
       labels: {{- include "tenfour.labels" $which | nindent 8 }}
       annotations:
         tenfour/options: {{ toJson (list .Values.cluster.options (omit .Values.gateway "replicas" "service")) | sha256sum | trunc 16 | quote }}
+        {{- range $key, $value := .Values.gateway.podAnnotations }}
+        {{ quote $key }}: {{ quote $value }}
+        {{- end }}
         {{- if and .Values.metrics.enabled (not .Values.metrics.podMonitor) }}
         prometheus.io/scrape: "true"
         prometheus.io/port: "9014"

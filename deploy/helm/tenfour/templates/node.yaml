@@ -35,6 +35,9 @@ spec:
       labels: {{- include "tenfour.labels" $which | nindent 8 }}
       annotations:
         tenfour/options: {{ toJson (list .Values.cluster.options .Values.node.options .Values.node.volume.size .Values.node.replaceLost) | sha256sum | trunc 16 | quote }}
+        {{- range $key, $value := .Values.node.podAnnotations }}
+        {{ quote $key }}: {{ quote $value }}
+        {{- end }}
     spec:
       {{- include "tenfour.pod" (append $which .Values.node) | nindent 6 }}
       {{- include "tenfour.spread" $which | nindent 6 }}

@@ -6,7 +6,6 @@
 //!
 //! `tools/with-rxe -- target/release/deps/gateway-… --ignored tokens::verbs::`
 
-#[cfg(feature = "verbs")]
 mod dynamic;
 mod rejected;
 mod verbs;

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 use tenfour_types::NodeId;
+use tenfour_types::Notice;
 
 /// Interval between a process's link reports.
 pub const REPORT_INTERVAL: Duration = Duration::from_secs(2);
@@ -37,6 +38,7 @@ pub struct LinkReport {
     pub unreachable_replicas: BTreeSet<u64>,
     /// The reporter's clock, in milliseconds since the Unix epoch.
     pub clock_ms: u64,
+    pub notices: Vec<Notice>,
 }
 
 impl LinkReport {
@@ -89,4 +91,6 @@ pub struct LinkStatus {
     pub clock_offsets_ms: BTreeMap<Reporter, i64>,
     /// The leader's own report, and those of the replicas that it reaches.
     pub replicas: BTreeMap<u64, ReplicaReport>,
+    /// The processes that report each notice.
+    pub notices: BTreeMap<Notice, BTreeSet<Reporter>>,
 }

@@ -152,6 +152,7 @@ impl LinkMonitor {
             isolated_nodes: self.isolated_since.keys().copied().collect(),
             clock_offsets_ms: self.wrong_node_clocks().collect(),
             replicas: reachability.all_reports(own_id),
+            notices: BTreeMap::new(),
         };
         for (reporter, (received_at, report)) in &self.reports {
             let mut report = LinkReport {
@@ -167,6 +168,13 @@ impl LinkMonitor {
                 self.wrong_clock_offset_ms(report.clock_ms as i64, *received_at)
             {
                 status.clock_offsets_ms.insert(reporter.clone(), offset_ms);
+            }
+            for notice in std::mem::take(&mut report.notices) {
+                status
+                    .notices
+                    .entry(notice)
+                    .or_default()
+                    .insert(reporter.clone());
             }
             if report.has_broken_links() {
                 status.broken_links.insert(reporter.clone(), report);

@@ -9,7 +9,7 @@
 use super::super::ffi::ProtectionDomain;
 use super::port::{Gid, Port};
 use crate::foreign::DcTarget;
-use rdma_sys::{ibv_ah, ibv_ah_attr, ibv_create_ah, ibv_destroy_ah, ibv_gid};
+use crate::verbs::sys::{ibv_ah, ibv_ah_attr, ibv_create_ah, ibv_destroy_ah, ibv_gid};
 use std::io;
 use std::mem::zeroed;
 use std::ptr::NonNull;
@@ -147,8 +147,7 @@ mod tests {
             ),
             (106, 3, HOP_LIMIT)
         );
-        // SAFETY: every member of the `ibv_gid` union is plain bytes.
-        let gid = unsafe { attributes.grh.dgid.raw };
+        let gid = attributes.grh.dgid.raw;
         assert_eq!(gid[10..], [0xff, 0xff, 10, 0, 0, 7]);
         let attributes = address_attributes(
             &make_target(Some("fe80::9"), 5),

@@ -17,12 +17,12 @@ use super::address::DcDestination;
 use super::mlx5::{Mlx5Library, Mlx5QueuePairEx, QueuePairHandles};
 use super::port::Port;
 use crate::foreign::ForeignError;
-use parking_lot::RwLock;
-use rdma_sys::{
+use crate::verbs::sys::{
     ibv_destroy_qp, ibv_modify_qp, ibv_qp_attr, ibv_qp_attr_mask as mask, ibv_qp_state as state,
     ibv_send_flags, ibv_wr_complete, ibv_wr_rdma_read, ibv_wr_rdma_write, ibv_wr_set_sge,
     ibv_wr_start,
 };
+use parking_lot::RwLock;
 use std::io;
 use std::mem::zeroed;
 

@@ -7,14 +7,14 @@
 
 use super::super::context::Context;
 use super::super::ffi::{CompletionQueue, ProtectionDomain};
-use rdma_sys::{
-    ibv_ah, ibv_context, ibv_destroy_qp, ibv_device, ibv_qp,
+use crate::verbs::sys::{
+    Library, ibv_ah, ibv_context, ibv_destroy_qp, ibv_device, ibv_qp,
     ibv_qp_create_send_ops_flags as operations, ibv_qp_ex, ibv_qp_init_attr_ex,
-    ibv_qp_init_attr_mask as mask, ibv_qp_to_qp_ex, ibv_qp_type,
+    ibv_qp_init_attr_mask as mask, ibv_qp_to_qp_ex, ibv_qp_type, ibv_srq,
 };
-use std::ffi::{CStr, c_uint, c_void};
+use std::ffi::{CStr, c_uint};
 use std::io;
-use std::mem::{transmute, zeroed};
+use std::mem::zeroed;
 use std::ptr::NonNull;
 use std::sync::OnceLock;
 
@@ -28,6 +28,8 @@ const COMP_MASK_DC: u64 = 1 << 1;
 const DISABLE_SCATTER_TO_CQE: u32 = 1 << 3;
 /// `MLX5DV_DCTYPE_DCI`.
 const DC_TYPE_INITIATOR: c_uint = 2;
+/// `MLX5DV_DCTYPE_DCT`.
+const DC_TYPE_TARGET: c_uint = 1;
 
 /// `mlx5dv_qp_init_attr`.
 #[repr(C)]
@@ -104,7 +106,7 @@ pub(super) struct QueuePairHandles {
 pub(super) enum Mlx5Error {
     #[error("failed to load {}, which dynamically connected (DC) RDMA transfers require", LIBRARY_NAME.to_string_lossy())]
     NoLibrary,
-    #[error("{} is too old: missing symbol {}", LIBRARY_NAME.to_string_lossy(), .0)]
+    #[error("{0}")]
     MissingSymbol(String),
     #[error("{0} is not an mlx5 device")]
     NotMlx5Device(String),
@@ -129,28 +131,16 @@ impl Mlx5Library {
     }
 
     fn load() -> Result<Self, Mlx5Error> {
-        // SAFETY: the name is NUL-terminated. The library is never unloaded.
-        let library_handle = unsafe { libc::dlopen(LIBRARY_NAME.as_ptr(), libc::RTLD_NOW) };
-        let library_handle = NonNull::new(library_handle).ok_or(Mlx5Error::NoLibrary)?;
-        let resolve_symbol = |name: &CStr| {
-            // SAFETY: the library is loaded, and the name is NUL-terminated.
-            let symbol =
-                NonNull::new(unsafe { libc::dlsym(library_handle.as_ptr(), name.as_ptr()) });
-            symbol.ok_or_else(|| Mlx5Error::MissingSymbol(name.to_string_lossy().into_owned()))
+        let library = Library::open(LIBRARY_NAME).map_err(|_| Mlx5Error::NoLibrary)?;
+        // SAFETY: the fields have the types that mlx5dv.h declares.
+        let resolve_functions = || unsafe {
+            Ok(Self {
+                is_supported: library.function("mlx5dv_is_supported")?,
+                create_queue_pair: library.function("mlx5dv_create_qp")?,
+                to_mlx5_qp_ex: library.function("mlx5dv_qp_ex_from_ibv_qp_ex")?,
+            })
         };
-        let is_supported = resolve_symbol(c"mlx5dv_is_supported")?;
-        let create_queue_pair = resolve_symbol(c"mlx5dv_create_qp")?;
-        let to_mlx5_qp_ex = resolve_symbol(c"mlx5dv_qp_ex_from_ibv_qp_ex")?;
-        // SAFETY: functions of these types, as mlx5dv.h declares them.
-        Ok(unsafe {
-            Self {
-                is_supported: transmute::<NonNull<c_void>, IsSupportedFn>(is_supported),
-                create_queue_pair: transmute::<NonNull<c_void>, CreateQueuePairFn>(
-                    create_queue_pair,
-                ),
-                to_mlx5_qp_ex: transmute::<NonNull<c_void>, ToMlx5QueuePairExFn>(to_mlx5_qp_ex),
-            }
-        })
+        resolve_functions().map_err(Mlx5Error::MissingSymbol)
     }
 
     /// Creates a DC initiator (the queue pair that sends requests) in the RESET state. It can have
@@ -201,6 +191,46 @@ impl Mlx5Library {
                 io::ErrorKind::Unsupported.into()
             })
         }
+    }
+
+    /// Creates a DC target in the RESET state.
+    ///
+    /// # Safety
+    /// The receive queue must be live, and belong to `protection_domain`.
+    pub(super) unsafe fn create_dc_target(
+        &self,
+        context: Context,
+        protection_domain: &ProtectionDomain,
+        completion_queue: &CompletionQueue,
+        receive_queue: NonNull<ibv_srq>,
+        access_key: u64,
+    ) -> io::Result<NonNull<ibv_qp>> {
+        // SAFETY: a plain structure of numbers and pointers; zero is a valid value of each.
+        let mut attributes = unsafe { zeroed::<ibv_qp_init_attr_ex>() };
+        attributes.send_cq = completion_queue.as_ptr();
+        attributes.recv_cq = completion_queue.as_ptr();
+        attributes.srq = receive_queue.as_ptr();
+        attributes.qp_type = ibv_qp_type::IBV_QPT_DRIVER;
+        attributes.comp_mask = mask::IBV_QP_INIT_ATTR_PD.0;
+        attributes.pd = protection_domain.as_ptr();
+        let mut mlx5_attributes = Mlx5InitAttributes {
+            comp_mask: COMP_MASK_DC,
+            create_flags: 0,
+            dc_attributes: DcInitAttributes {
+                dc_type: DC_TYPE_TARGET,
+                access_key,
+            },
+            send_ops_flags: 0,
+        };
+        // SAFETY: the context is open, this library supports its device, and the other objects are live.
+        let qp = unsafe {
+            (self.create_queue_pair)(
+                context.0.as_ptr(),
+                &raw mut attributes,
+                &raw mut mlx5_attributes,
+            )
+        };
+        NonNull::new(qp).ok_or_else(io::Error::last_os_error)
     }
 
     /// # Safety

@@ -27,12 +27,16 @@ mod link;
 mod mlx5;
 mod port;
 mod queue_pair;
+mod target;
 mod transport;
+
+pub use target::LocalDcTarget;
 
 use super::cm::device_port_for;
 use super::completion::ReadableChannel;
 use super::context::OpenDevice;
 use super::device::{SYSFS_DEVICES_DIR, available, device_numa_node};
+use super::events::DeviceEvents;
 use super::ffi::{Access, CompletionChannel, CompletionQueue, MemoryRegion, ProtectionDomain};
 use crate::engine::grants::ADDRESS_BASE;
 use crate::foreign::{
@@ -69,6 +73,8 @@ pub struct ForeignDomain(Arc<ForeignDomainState>);
 /// the fields that it depends on, so that it is dropped first.
 pub(super) struct ForeignDomainState {
     initiator_pool: Arc<InitiatorPool>,
+    /// Has the device's events read and reported.
+    _events: Arc<DeviceEvents>,
     device: OpenDevice,
     port: Port,
     pool_region: MemoryRegion,
@@ -109,7 +115,7 @@ impl ForeignDomain {
         let pool_base = pool.mapping().base_address().as_ptr();
         // SAFETY: the field order ensures that the pool's mapping outlives the region.
         let pool_region = unsafe {
-            MemoryRegion::register_with_relaxed_ordering(
+            MemoryRegion::register(
                 &protection_domain,
                 pool_base,
                 pool.capacity_bytes(),
@@ -131,6 +137,7 @@ impl ForeignDomain {
         );
         Ok(Self(Arc::new(ForeignDomainState {
             initiator_pool: Arc::default(),
+            _events: DeviceEvents::of(&device),
             device,
             port,
             pool_region: pool_region.map_err(device_error)?,

@@ -11,7 +11,9 @@
 use super::super::context::Context;
 use super::super::device::SYSFS_DEVICES_DIR;
 use super::super::return_code::check_return_code;
-use rdma_sys::{ibv_gid, ibv_mtu, ibv_port_attr, ibv_port_state, ibv_query_gid, ibv_query_port};
+use crate::verbs::sys::{
+    ibv_gid, ibv_mtu, ibv_port_attr, ibv_port_state, ibv_query_gid, ibv_query_port,
+};
 use std::io;
 use std::mem::zeroed;
 use std::net::IpAddr;
@@ -91,7 +93,7 @@ impl Port {
 
     #[cfg(test)]
     pub(super) fn for_tests(is_ethernet: bool, traffic_class_and_sl: (u8, u8)) -> Self {
-        let mtu = ibv_mtu::IBV_MTU_1024;
+        let mtu = ibv_mtu::IBV_MTU_256;
         let gids = Vec::new();
         Self {
             number: 1,
@@ -178,15 +180,10 @@ fn address_to_gid(address: IpAddr) -> [u8; 16] {
 fn query_port(context: Context, port_number: u8) -> io::Result<ibv_port_attr> {
     // SAFETY: a plain struct of integers.
     let mut attributes = unsafe { zeroed::<ibv_port_attr>() };
-    // SAFETY: the context is open. The library's `ibv_query_port` symbol takes an older, shorter
-    // version of the struct, and fills in only that prefix of `attributes`. The wrapper in
-    // `verbs.h` casts the pointer in the same way.
+    // SAFETY: the context is open. The library's `ibv_query_port` symbol fills in only the fields of an
+    // older, shorter version of the struct.
     check_return_code(unsafe {
-        ibv_query_port(
-            context.0.as_ptr(),
-            port_number,
-            (&raw mut attributes).cast(),
-        )
+        ibv_query_port(context.0.as_ptr(), port_number, &raw mut attributes)
     })?;
     Ok(attributes)
 }
@@ -206,8 +203,7 @@ fn read_gid_table(context: Context, port_number: u8, entry_count: i32) -> Vec<Gi
         {
             continue;
         }
-        // SAFETY: every member of the `ibv_gid` union is plain bytes.
-        let bytes = unsafe { gid.raw };
+        let bytes = gid.raw;
         // GID indexes must fit in a byte. Unused entries read as zeros, and are skipped below.
         let Ok(index) = u8::try_from(index) else {
             break;

@@ -15,12 +15,12 @@ use super::super::queue_pair::{WorkRequest, enter_error_state, post_work_request
 use super::super::return_code::check_return_code;
 use super::port::{Gid, Port};
 use crate::foreign::{PeerAccess, QueuePairAddress};
-use parking_lot::RwLock;
-use rdma_sys::{
+use crate::verbs::sys::{
     ibv_access_flags as access, ibv_create_qp, ibv_destroy_qp, ibv_gid, ibv_modify_qp,
     ibv_post_recv, ibv_qp, ibv_qp_attr, ibv_qp_attr_mask as mask, ibv_qp_init_attr,
     ibv_qp_state as state, ibv_qp_type, ibv_recv_wr,
 };
+use parking_lot::RwLock;
 use std::io;
 use std::mem::zeroed;
 use std::ptr::{NonNull, null_mut};
@@ -31,8 +31,8 @@ pub(super) const OUTSTANDING_SENDS_MAX: u32 = 16;
 pub(super) const OUTSTANDING_RECEIVES_MAX: u32 = 4;
 /// How long the peer waits before it retries after a receiver-not-ready (RNR) NAK. The value is a
 /// `min_rnr_timer` code, in which 12 means 0.64 ms.
-const RNR_TIMER_CODE: u8 = 12;
-const HOP_LIMIT: u8 = 64;
+pub(super) const RNR_TIMER_CODE: u8 = 12;
+pub(super) const HOP_LIMIT: u8 = 64;
 
 struct QueuePairPointer(NonNull<ibv_qp>);
 

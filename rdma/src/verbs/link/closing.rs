@@ -11,6 +11,7 @@
 use super::VerbsLink;
 use crate::engine::guard::{DevicePermission, RevocationCallback};
 use crate::memory::AdoptedMemory;
+use crate::memory::release::release;
 use crate::verbs::binding::WindowBinding;
 use crate::verbs::ffi::MemoryRegion;
 use crate::verbs::host::AdoptedMemoryRegistration;
@@ -50,14 +51,25 @@ impl ClosingWindow {
     /// Returns the window to the connection's free list, and runs the revocation callback. Call
     /// this only after the device has invalidated the window's key.
     pub(super) fn finish(mut self, link: &VerbsLink) {
-        if let Some(mut grant_resources) = self.grant_resources.take()
-            && let Some(free_window) = grant_resources
-                .binding
-                .take()
-                .and_then(|binding| binding.take_for_reuse())
-        {
+        let binding = self
+            .grant_resources
+            .as_mut()
+            .and_then(|resources| resources.binding.take());
+        if let Some(free_window) = binding.and_then(|binding| binding.take_for_reuse()) {
             link.free_windows.lock().push_back(free_window);
         }
+        self.release_registration();
+    }
+
+    /// Drops `self`, which must have no window left. A large registration is released in the
+    /// background, and the revocation callback runs after that.
+    fn release_registration(self) {
+        let region = self
+            .grant_resources
+            .as_ref()
+            .and_then(|resources| resources.region.as_ref());
+        let registered_bytes = region.map_or(0, MemoryRegion::bytes);
+        release(self, registered_bytes);
     }
 }
 
@@ -85,7 +97,10 @@ impl DevicePermission for GrantResources {
             on_revoked: Some(on_revoked),
             key: rkey.unwrap_or(0),
         };
-        let Some(link) = link.filter(|_| rkey.is_some()) else {
+        if rkey.is_none() {
+            return closing_window.release_registration();
+        }
+        let Some(link) = link else {
             return drop(closing_window);
         };
         // Busy-wait for the invalidation only if no READ, WRITE or SEND is in flight. The

@@ -7,9 +7,9 @@
 //! `receive_queue` until the application reads them. This end returns credits only while that queue
 //! has space. If the application falls behind, the peer runs out of credits and must wait.
 //!
-//! When the local device denies the peer access to memory, it flushes the posted receives, and
-//! gives no other sign. So if receives are flushed although no local operation has failed, this end
-//! assumes that the peer caused the error.
+//! When the local device denies the peer access to memory, it flushes the posted receives.
+//! So if receives are flushed although no local operation has failed, the peer caused the error,
+//! unless the device has reported a fault of its own (`events.rs`).
 
 use super::state::{Phase, State};
 use super::{RECEIVE_FLAG, VerbsLink};
@@ -17,9 +17,9 @@ use crate::engine::receive_queue::Received;
 use crate::verbs::device::RECEIVE_SLOT_COUNT;
 use crate::verbs::message::{Bye, Header, Kind, SLOT_BYTES};
 use crate::verbs::queue_pair::LocalBuffer;
+use crate::verbs::sys::{ibv_wc, ibv_wc_opcode as opcode, ibv_wc_status as status};
 use crate::{ConnectionError, OperationError};
 use bytes::Bytes;
-use rdma_sys::{ibv_wc, ibv_wc_opcode as opcode, ibv_wc_status as status};
 use std::io;
 
 /// Number of posted receives that the peer may use for message fragments and immediate data. This

@@ -41,6 +41,17 @@ impl VerbsLink {
     /// Puts the connection in the error state, unless it already is in that state. Notifies the
     /// peer if possible, and leaves the teardown to the connection's task.
     pub(crate) fn fail(&self, reason: ConnectionError, oldest_operation_error: OperationError) {
+        let reason = match reason {
+            // A fault of the local device has the same symptoms.
+            ConnectionError::PeerGone
+            | ConnectionError::Operation(OperationError::RetryExceeded)
+            | ConnectionError::Rejected(OperationError::RemoteAccess)
+                if self.pair.error().is_none() && self.has_device_fault() =>
+            {
+                ConnectionError::LocalDevice
+            }
+            reason => reason,
+        };
         let Some(failed_operations) = self.pair.enter_error_state(reason, oldest_operation_error)
         else {
             return;
@@ -57,12 +68,20 @@ impl VerbsLink {
             // is no longer receiving.
             ConnectionError::PeerClosed
             | ConnectionError::PeerGone
+            | ConnectionError::LocalDevice
             | ConnectionError::Operation(_)
             | ConnectionError::Rejected(_) => None,
         };
         self.start_closing(failed_operations, bye);
         self.post_queued();
         self.task_notify.notify_one();
+    }
+
+    fn has_device_fault(&self) -> bool {
+        let port = self.cm_endpoint.id.port();
+        self.device_qp
+            .number()
+            .is_some_and(|number| self.device.events.has_fault(port, number))
     }
 
     /// Wakes the connection's task if a new grant expires before the task's next wakeup, so that
@@ -175,7 +194,10 @@ async fn run_connection_task(link: Arc<VerbsLink>) {
         tokio::select! {
             event = link.cm_endpoint.next_event() => match event {
                 Ok(CmEvent::Disconnected) => link.on_disconnected(),
-                Ok(CmEvent::DeviceRemoved) | Err(_) => {
+                Ok(CmEvent::DeviceRemoved) => {
+                    link.fail(ConnectionError::LocalDevice, OperationError::RetryExceeded);
+                }
+                Err(_) => {
                     link.fail(ConnectionError::PeerGone, OperationError::RetryExceeded);
                 }
                 Ok(_) => {}

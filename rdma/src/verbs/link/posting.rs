@@ -23,6 +23,9 @@ use std::time::Instant;
 
 /// Maximum number of work requests per `ibv_post_send` call.
 const CHAIN_LENGTH_MAX: usize = 16;
+/// No further data is posted while this much is outstanding. The device executes binds and
+/// invalidations in queue order, so this bounds their wait: 84 µs at 400 Gbit/s.
+pub(super) const POSTED_BYTES_MAX: usize = 4 << 20;
 /// On a software device, chains with more data than this are posted through `spawn_blocking`.
 const BLOCKING_POST_THRESHOLD_BYTES: usize = 64 << 10;
 
@@ -161,6 +164,7 @@ impl VerbsLink {
                 operation_sequence: 0,
                 send_slot: None,
                 signalled: true,
+                bytes: 0,
                 kind: posted_request_kind,
             };
             self.record_and_append_request(state, chain, posted_request, work_request_kind);
@@ -174,6 +178,8 @@ impl VerbsLink {
             && state.control_queue.is_empty()
             && state.phase == Phase::Open
             && state.posted_data_request_count < DATA_REQUESTS_MAX
+// An unsignalled request frees its bytes only through a later, signalled one.
+&& (state.posted_bytes < POSTED_BYTES_MAX || state.posted_requests.back().is_some_and(|last| !last.signalled))
             && let Some(queued_request) = state.data_queue.pop_front()
         {
             if let Err(queued_request) = self.try_push_data_request(state, chain, queued_request) {
@@ -262,6 +268,12 @@ impl VerbsLink {
             operation_sequence,
             send_slot,
             signalled: queued_request.signalled,
+            bytes: match &queued_request.data {
+                DataRequest::Write { local, .. } | DataRequest::Read { local, .. } => {
+                    local.bytes as usize
+                }
+                DataRequest::SendFragment { .. } => 0,
+            },
             kind: PostedRequestKind::Data,
         };
         self.record_and_append_request(state, chain, posted_request, work_request_kind);
@@ -279,6 +291,7 @@ impl VerbsLink {
             state.oldest_posted_request_number + state.posted_requests.len() as u64;
         state.posted_data_request_count +=
             usize::from(matches!(posted_request.kind, PostedRequestKind::Data));
+        state.posted_bytes += posted_request.bytes;
         let signalled = posted_request.signalled;
         state.posted_requests.push_back(posted_request);
         let work_request_id =

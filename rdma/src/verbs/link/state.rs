@@ -36,6 +36,8 @@ pub(super) struct State {
     /// The request number of the first entry of `posted_requests`.
     pub(super) oldest_posted_request_number: u64,
     pub(super) posted_data_request_count: usize,
+    /// Total length of the READs and WRITEs in `posted_requests`.
+    pub(super) posted_bytes: usize,
     /// Whether a thread is posting. That thread also posts any requests queued meanwhile.
     pub(super) is_posting: bool,
     pub(super) free_send_slots: Vec<usize>,
@@ -110,6 +112,8 @@ pub(super) struct PostedRequest {
     /// Whether the device reports this request's completion. That completion implies that all
     /// earlier requests have completed too.
     pub(super) signalled: bool,
+    /// Length of a READ or WRITE; 0 for other requests.
+    pub(super) bytes: usize,
     pub(super) kind: PostedRequestKind,
 }
 
@@ -131,6 +135,7 @@ impl State {
             posted_requests: VecDeque::new(),
             oldest_posted_request_number: 0,
             posted_data_request_count: 0,
+            posted_bytes: 0,
             is_posting: false,
             free_send_slots: (RECEIVE_SLOT_COUNT..RECEIVE_SLOT_COUNT + SEND_SLOT_COUNT).collect(),
             send_credits: initial_credits,
@@ -174,6 +179,7 @@ impl State {
         was_executed: bool,
     ) -> Option<ClosingWindow> {
         self.free_send_slots.extend(posted_request.send_slot);
+        self.posted_bytes -= posted_request.bytes;
         match posted_request.kind {
             PostedRequestKind::Data => self.posted_data_request_count -= 1,
             PostedRequestKind::BindWindow(binding) => binding.mark_completed(),

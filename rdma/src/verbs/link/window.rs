@@ -5,7 +5,7 @@
 //! The window is bound by a work request on the connection's own queue pair. A message that is
 //! posted later therefore cannot reach the peer before the window is bound. However, the peer may
 //! learn the grant's key through another channel, so `open_window` also waits briefly for the bind
-//! to complete.
+//! to complete, unless this end is sending data: it then uses the connection itself.
 //!
 //! To revoke the grant, another work request (`IBV_WR_LOCAL_INV`) invalidates the window. Once that
 //! request completes, no access is in progress, and no new access can succeed. The window is then
@@ -32,6 +32,7 @@ use crate::verbs::binding::WindowBinding;
 use crate::verbs::device::GrantMethod;
 use crate::verbs::dma_buf;
 use crate::verbs::ffi::{Access, MemoryRegion, MemoryWindow};
+use crate::verbs::host::is_read_only_mapping_error;
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -48,7 +49,7 @@ const WINDOW_BYTES_MAX: u32 = 1 << 31;
 const INITIAL_WINDOW_COUNT: usize = 16;
 
 impl VerbsLink {
-    /// Preallocates windows before the connection is established. Failures are ignored, since
+    /// Preallocates windows once the peer is authenticated. Failures are ignored, since
     /// allocation may succeed later.
     pub(in crate::verbs) fn preallocate_windows(&self) {
         if self.device.grant_method != GrantMethod::Region {
@@ -126,11 +127,14 @@ impl VerbsLink {
         } else {
             device.grant_method
         };
-        match (grant_method, &grant_resources.adopted_memory) {
-            (GrantMethod::Window, None) => {}
+        let can_bind_window = match (grant_method, &grant_resources.adopted_memory) {
+            (GrantMethod::Window, None) => true,
             (GrantMethod::Window, Some(memory)) => {
-                grant_resources.adopted_memory_registration =
-                    Some(device.get_or_register_adopted_memory(memory)?);
+                let registration = device.get_or_register_adopted_memory(memory)?;
+                grant_resources
+                    .adopted_memory_registration
+                    .insert(registration)
+                    .allows_windows
             }
             (GrantMethod::WindowOnRegion, _) => {
                 let access = if is_writable {
@@ -139,29 +143,33 @@ impl VerbsLink {
                     Access::LocalReadAndWindows
                 };
                 grant_resources.region =
-                    Some(self.register_range(&grant_resources, address, length_bytes, access)?);
+                    match self.register_range(&grant_resources, address, length_bytes, access) {
+                        Err(error) if !is_writable && is_read_only_mapping_error(&error) => None,
+                        result => Some(result?),
+                    };
+                grant_resources.region.is_some()
             }
-            (GrantMethod::Region, _) => {
-                let access = match access_right {
-                    AccessRight::Read if is_writable => Access::RemoteRead,
-                    AccessRight::Read => Access::RemoteReadOfReadOnlyMemory,
-                    AccessRight::Write => Access::RemoteWrite,
-                };
-                let region =
-                    self.register_range(&grant_resources, address, length_bytes, access)?;
-                let remote_key = u64::from(region.remote_key());
-                grant_resources.region = Some(region);
-                return Ok(GrantKeySource::Device(
-                    remote_key,
-                    Box::new(grant_resources),
-                ));
-            }
+            (GrantMethod::Region, _) => false,
+        };
+        if !can_bind_window {
+            let access = match access_right {
+                AccessRight::Read if is_writable => Access::RemoteRead,
+                AccessRight::Read => Access::RemoteReadOfReadOnlyMemory,
+                AccessRight::Write => Access::RemoteWrite,
+            };
+            let region = self.register_range(&grant_resources, address, length_bytes, access)?;
+            let remote_key = u64::from(region.remote_key());
+            grant_resources.region = Some(region);
+            return Ok(GrantKeySource::Device(
+                remote_key,
+                Box::new(grant_resources),
+            ));
         }
         let free_window = self.take_free_window()?;
         let shared_region = grant_resources
             .adopted_memory_registration
             .as_ref()
-            .map_or(&device.region, |registration| registration.region());
+            .map_or(&device.region, |registration| &registration.region);
         let backing_region = grant_resources.region.as_ref().unwrap_or(shared_region);
         let binding = WindowBinding::new(
             free_window,
@@ -172,7 +180,12 @@ impl VerbsLink {
         let remote_key = u64::from(binding.key);
         grant_resources.binding = Some(binding.clone());
         self.queue_window_bind(binding.clone());
-        self.spin_until(|| binding.is_completed(), self.window_spin_timeout());
+        // Behind data, the bind cannot complete within the timeout, except on Soft-RoCE.
+        if grant_method == GrantMethod::WindowOnRegion
+            || self.state.lock().posted_data_request_count == 0
+        {
+            self.spin_until(|| binding.is_completed(), self.window_spin_timeout());
+        }
         Ok(GrantKeySource::Device(
             remote_key,
             Box::new(grant_resources),
@@ -234,6 +247,8 @@ impl VerbsLink {
     /// Busy-waits until `is_done` holds or `timeout` passes. Polls the completion queue directly,
     /// so that progress does not depend on any runtime task.
     pub(super) fn spin_until(&self, is_done: impl Fn() -> bool, timeout: Duration) {
+        #[cfg(test)]
+        tests::SPIN_COUNT.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         let started_at = Instant::now();
         while !is_done() && started_at.elapsed() < timeout {
             self.cq_reservation.shared_queue.poll_all();

@@ -3,18 +3,31 @@
 
 use crate::config::{TRAFFIC_CLASS_DEFAULT, Tunables};
 use crate::link::Link;
+use crate::memory::release::RELEASE_THREAD_NAME;
 use crate::verbs::device::EMULATE_HARDWARE;
-use crate::verbs::ffi::FIRMWARE_COMMAND_COUNT;
+use crate::verbs::events::DeviceEvent;
+use crate::verbs::ffi::{FIRMWARE_COMMAND_COUNT, REGISTRATION_LOG};
+use crate::verbs::link::VerbsLink;
+use crate::verbs::link::posting::POSTED_BYTES_MAX;
+use crate::verbs::link::state::State;
+use crate::verbs::sys::ibv_access_flags;
 use crate::{
     Buffer, ClusterKey, ConnectOptions, Connection, Domain, DomainConfig, GRANT_TTL_UNLIMITED,
     Provider,
 };
+use crate::{ConnectionError, ExportBuffer, HostMemory, Remote, notices};
+use rustix::mm::{MapFlags, ProtFlags};
+use std::ptr::NonNull;
+use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tenfour_types::TimeScale;
 use tokio::time::timeout;
 
 const BUFFER_BYTES: usize = 4096;
+
+/// Counts this process's busy-waits.
+pub(super) static SPIN_COUNT: AtomicU64 = AtomicU64::new(0);
 
 fn open_domain(name: &str, cluster_key: &ClusterKey, tunables: Tunables) -> Domain {
     let mut config = DomainConfig::new(Provider::Verbs, name, cluster_key.clone(), 4 << 20);
@@ -191,10 +204,10 @@ async fn both_ends_use_traffic_class_of_connecting_end() {
         })
         .await;
         for connection in &connections {
-            let Link::Verbs(link) = connection.link() else {
-                panic!("expected a verbs link")
-            };
-            assert_eq!(link.device_qp.traffic_class(), traffic_class);
+            assert_eq!(
+                verbs_link(connection).device_qp.traffic_class(),
+                traffic_class
+            );
         }
     }
 }
@@ -221,4 +234,218 @@ async fn pool_uses_reserved_huge_pages() {
     assert_eq!(page_size.trim(), "2048 kB");
     drop(domain);
     std::fs::write(nr_hugepages_path, "0").unwrap();
+}
+
+fn verbs_link(connection: &Connection) -> &VerbsLink {
+    let Link::Verbs(link) = connection.link() else {
+        panic!("expected a verbs link")
+    };
+    link
+}
+
+async fn connect_emulating(is_hardware: bool) -> ([Domain; 2], [Connection; 2]) {
+    EMULATE_HARDWARE.store(is_hardware, Ordering::Relaxed);
+    let ends = connect_two_domains(Tunables::default()).await;
+    EMULATE_HARDWARE.store(false, Ordering::Relaxed);
+    ends
+}
+
+async fn read_first_page(connection: &Connection, range: Remote) -> Buffer {
+    let buffer = connection.pool().lease(BUFFER_BYTES).await.unwrap();
+    let first_page = Remote {
+        bytes: BUFFER_BYTES as u32,
+        ..range
+    };
+    connection.read(buffer, first_page).await.unwrap()
+}
+
+/// A file of sevens, mapped without write permission. It is never unmapped.
+struct ReadOnlyFile(usize);
+
+impl ReadOnlyFile {
+    fn map() -> Self {
+        let mut file = tempfile::tempfile().unwrap();
+        std::io::Write::write_all(&mut file, &[7; BUFFER_BYTES]).unwrap();
+        // SAFETY: a new mapping, at an address that the kernel chooses.
+        let start = unsafe {
+            rustix::mm::mmap(
+                std::ptr::null_mut(),
+                BUFFER_BYTES,
+                ProtFlags::READ,
+                MapFlags::PRIVATE,
+                &file,
+                0,
+            )
+        };
+        Self(start.unwrap() as usize)
+    }
+}
+
+// SAFETY: the mapping is initialised and permanent.
+unsafe impl HostMemory for ReadOnlyFile {
+    fn start(&self) -> NonNull<u8> {
+        NonNull::new(self.0 as *mut u8).unwrap()
+    }
+
+    fn bytes(&self) -> usize {
+        BUFFER_BYTES
+    }
+
+    fn is_writable(&self) -> bool {
+        false
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an RDMA device: tools/with-rxe"]
+async fn read_only_mapping_is_read_in_place() {
+    for is_hardware in [false, true] {
+        let (domains, [local, remote]) = connect_emulating(is_hardware).await;
+        let region = domains[0].pool().adopt(ReadOnlyFile::map());
+        // SAFETY: nothing can write to the mapping.
+        let source = unsafe { region.frozen(0..BUFFER_BYTES) }.unwrap();
+        assert!(local.can_send_in_place(&source));
+        let grant = local
+            .grant_read(source, 0..BUFFER_BYTES, GRANT_TTL_UNLIMITED)
+            .unwrap();
+        assert_eq!(
+            read_first_page(&remote, grant.remote()).await[..],
+            [7; BUFFER_BYTES]
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an RDMA device: tools/with-rxe"]
+async fn all_memory_is_registered_with_relaxed_ordering() {
+    REGISTRATION_LOG.lock().clear();
+    let (domains, [local, _remote]) = connect_emulating(true).await;
+    let pool = domains[0].pool();
+    let export = ExportBuffer::new(3 * BUFFER_BYTES).unwrap().freeze(pool);
+    assert!(local.can_send_in_place(export.data()));
+    assert!(local.can_send_in_place(&pool.adopt_bytes(vec![1; 12_345].into()).freeze()));
+    let log = REGISTRATION_LOG.lock();
+    for bytes in [pool.capacity_bytes(), 3 * BUFFER_BYTES, 12_345] {
+        let flags = log
+            .iter()
+            .find_map(|record| record.flags.filter(|_| record.bytes == bytes));
+        assert_ne!(
+            flags.unwrap() as u32 & ibv_access_flags::IBV_ACCESS_RELAXED_ORDERING.0,
+            0,
+            "{bytes}"
+        );
+    }
+}
+
+/// The runtime has one thread, so everything else, including the polling of completions, runs on it.
+#[tokio::test]
+#[ignore = "needs an RDMA device: tools/with-rxe"]
+async fn large_export_is_registered_and_released_off_the_event_loop() {
+    const EXPORT_BYTES: usize = 64 << 20;
+    for is_hardware in [false, true] {
+        let (domains, [local, remote]) = connect_emulating(is_hardware).await;
+        REGISTRATION_LOG.lock().clear();
+        let mut buffer = ExportBuffer::new(EXPORT_BYTES).unwrap();
+        buffer[..BUFFER_BYTES].fill(5);
+        let export = buffer.freeze(domains[0].pool());
+        let grant = local
+            .grant_large_read(export.data().clone(), 0..EXPORT_BYTES, GRANT_TTL_UNLIMITED)
+            .await
+            .unwrap();
+        assert_eq!(
+            read_first_page(&remote, grant.remote()).await[..],
+            [5; BUFFER_BYTES]
+        );
+        drop((export, grant));
+        let threads = || -> Vec<_> {
+            let log = REGISTRATION_LOG.lock();
+            log.iter()
+                .filter(|record| record.bytes == EXPORT_BYTES)
+                .map(|record| record.thread.clone())
+                .collect()
+        };
+        let released = async {
+            while threads().len() < 2 {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        };
+        timeout(Duration::from_secs(60), released).await.unwrap();
+        assert_ne!(threads()[0].id(), std::thread::current().id());
+        assert_eq!(threads()[1].name(), Some(RELEASE_THREAD_NAME));
+    }
+}
+
+/// The runtime has one thread, so no completion is handled between the posts and the grant.
+#[tokio::test]
+#[ignore = "needs an RDMA device: tools/with-rxe"]
+async fn bind_neither_spins_nor_queues_behind_all_data() {
+    const WRITE_BYTES: usize = 1 << 20;
+    let (domains, [local, remote]) = connect_emulating(true).await;
+    let lease = |domain: &Domain| domain.pool().try_lease(WRITE_BYTES).unwrap();
+    let destination = remote
+        .grant_write(lease(&domains[1]), 0..WRITE_BYTES, GRANT_TTL_UNLIMITED)
+        .unwrap();
+    let source = lease(&domains[0]).freeze();
+    let mut writes = Vec::new();
+    for _ in 0..12 {
+        writes.push(
+            local
+                .post_write(source.clone(), destination.remote(), None)
+                .await
+                .unwrap(),
+        );
+    }
+    let state = &verbs_link(&local).state;
+    // Soft-RoCE posts on another thread.
+    let deadline = std::time::Instant::now() + Duration::from_secs(60);
+    let is_full = |state: &State| !state.is_posting && state.posted_bytes >= POSTED_BYTES_MAX;
+    while !is_full(&state.lock()) && std::time::Instant::now() < deadline {
+        std::thread::yield_now();
+    }
+    assert_eq!(state.lock().posted_bytes, POSTED_BYTES_MAX);
+    let spin_count = SPIN_COUNT.load(Ordering::Relaxed);
+    let grant = local
+        .grant_read(
+            filled_buffer(&domains[0], 3).freeze(),
+            0..BUFFER_BYTES,
+            GRANT_TTL_UNLIMITED,
+        )
+        .unwrap();
+    assert_eq!(SPIN_COUNT.load(Ordering::Relaxed), spin_count);
+    assert!(
+        state.lock().control_queue.is_empty(),
+        "the bind should be posted"
+    );
+    assert_eq!(state.lock().data_queue.len(), 8);
+    for write in writes {
+        write.await.unwrap();
+    }
+    assert_eq!(
+        read_first_page(&remote, grant.remote()).await[..],
+        [3; BUFFER_BYTES]
+    );
+}
+
+/// Soft-RoCE's queue pairs never fail by themselves, so the event is injected.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an RDMA device: tools/with-rxe"]
+async fn failed_queue_pair_is_not_blamed_on_the_peer() {
+    let (_domains, [local, remote]) = connect_emulating(false).await;
+    let link = verbs_link(&local);
+    link.device.events.inject(DeviceEvent::QueuePairFailed {
+        number: link.device_qp.number().unwrap(),
+    });
+    link.device_qp.move_to_error_state();
+    let both_closed = async { tokio::join!(local.closed(), remote.closed()) };
+    timeout(Duration::from_secs(120), both_closed)
+        .await
+        .unwrap();
+    assert_eq!(local.error(), Some(ConnectionError::LocalDevice));
+    assert_ne!(remote.error(), Some(ConnectionError::LocalDevice));
+    assert!(notices::current().iter().any(|notice| {
+        notice.is_warning
+            && notice
+                .text
+                .starts_with("a queue pair of the RDMA device rxe0")
+    }));
 }

@@ -14,7 +14,7 @@ if(NOT TARGET tenfour::static AND EXISTS "${_tenfour_prefix}/lib/libtenfour.a")
   set_target_properties(tenfour::static PROPERTIES
     IMPORTED_LOCATION "${_tenfour_prefix}/lib/libtenfour.a"
     INTERFACE_INCLUDE_DIRECTORIES "${_tenfour_prefix}/include"
-    INTERFACE_LINK_LIBRARIES "@VERBS@gcc_s;util;rt;pthread;m;dl")
+    INTERFACE_LINK_LIBRARIES "gcc_s;util;rt;pthread;m;dl")
 endif()
 
 unset(_tenfour_prefix)

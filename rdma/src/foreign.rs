@@ -26,12 +26,6 @@
 //! Dropping a future stops the wait, but does not cancel the transfer. However, if the future of
 //! `post_write` is dropped before it has finished posting, the queue pair is closed, because the
 //! WRITE's completion could no longer be detected.
-//!
-//! Every build has these types. Without the `verbs` feature,
-//! [`ForeignDomain::open`](crate::ForeignDomain::open) fails.
-
-#[cfg(not(feature = "verbs"))]
-pub(crate) mod absent;
 
 use crate::Tunables;
 use std::io;
