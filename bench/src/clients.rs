@@ -5,7 +5,7 @@ use super::gateway::{BenchGateway, GatewayArguments};
 use super::processes::{GATEWAY_ROLE, SERVER_ROLE, proportional_memory_kib};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::{StreamExt, stream};
 use std::time::Instant;
 use tenfour_client::native::{Client, ClientConfig, GetOptions};
 use tenfour_daemon::config::limits::DESCRIPTORS_PER_CLIENT;
@@ -49,8 +49,7 @@ pub async fn run(arguments: ClientsArguments) -> Result<()> {
         .await?
         .put(KEY, object.clone())
         .await?;
-    // The clients of one transport are measured while the allocators still hold memory that those of
-    // the previous one have freed.
+
     let mut rows = Vec::new();
     for endpoint in &gateway.rdma_endpoints {
         rows.push(measure(&gateway, endpoint, client_count, &object).await?);
@@ -64,11 +63,9 @@ pub async fn run(arguments: ClientsArguments) -> Result<()> {
         "client KiB",
     ];
     table::print(&titles, &rows);
-    if rows.len() > 1 {
-        println!(
-            "\nLater rows reuse memory that earlier ones freed. For exact figures, pass one --fabric to a new gateway."
-        );
-    }
+    println!(
+        "\nClients reuse memory that earlier ones have freed. For exact figures, pass one --fabric, and use a new gateway."
+    );
     Ok(())
 }
 
@@ -94,22 +91,31 @@ async fn measure(
     config.endpoints = vec![endpoint.clone()];
     config.region = gateway.region.clone();
     config.pool_bytes = object.len() + POOL_EXTRA_BYTES;
-    let connect = async |number| {
-        let connect_and_log_in = async {
-            let client = Client::connect(config.clone()).await?;
-            client.transport().await?;
-            anyhow::Ok(client)
-        };
-        connect_and_log_in.await.with_context(|| {
-            format!("client {number} of {client_count} failed to connect to {endpoint}")
-        })
+    // Retries would hide a rejection or a restart of the gateway.
+    config.retry.attempts_max = 1;
+    let connect = async |_| {
+        let client = Client::connect(config.clone()).await?;
+        client.transport().await?;
+        anyhow::Ok(client)
     };
     let started_at = Instant::now();
-    let clients: Vec<Client> = stream::iter(1..=client_count)
+    let mut clients = Vec::new();
+    let mut first_error = None;
+    let mut logins = stream::iter(0..client_count)
         .map(connect)
-        .buffer_unordered(CONCURRENT_LOGINS)
-        .try_collect()
-        .await?;
+        .buffer_unordered(CONCURRENT_LOGINS);
+    while let Some(result) = logins.next().await {
+        match result {
+            Ok(client) => clients.push(client),
+            Err(error) => first_error = first_error.or(Some(error)),
+        }
+    }
+    if let Some(error) = first_error {
+        return Err(error.context(format!(
+            "only {} of {client_count} clients could log in",
+            clients.len()
+        )));
+    }
     let login_seconds = started_at.elapsed().as_secs_f64();
     let read = async |client: &Client| {
         let buffer = client.buffer(object.len()).await?;

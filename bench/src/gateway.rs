@@ -24,7 +24,7 @@ pub struct GatewayArguments {
     /// The gateway's endpoints for S3 over RDMA: shm:PATH, tcp:ADDRESS:PORT, verbs:ADDRESS:PORT.
     #[arg(long, value_name = "ENDPOINTS", value_delimiter = ',')]
     at: Vec<Endpoint>,
-    /// RDMA transports to measure: shm, tcp, verbs. HTTP is always measured too.
+    /// RDMA transports to measure: shm, tcp, verbs [default: all that the gateway serves].
     #[arg(long, value_name = "FABRICS", value_delimiter = ',')]
     pub(super) fabric: Vec<Provider>,
     /// The gateway's HTTP endpoint, such as http://10.0.0.4:9000. It must belong to the same
@@ -41,7 +41,8 @@ pub struct GatewayArguments {
     /// Bucket to use; created if it does not exist.
     #[arg(long, value_name = "NAME", default_value = "tenfour-bench")]
     bucket: String,
-    /// Access key [default with --data: the root user's].
+    /// Access key. With --data, the benchmark always runs as the root user: to measure another user,
+    /// pass --endpoint and --at instead.
     #[arg(
         long,
         value_name = "KEY",
@@ -57,7 +58,7 @@ pub struct GatewayArguments {
         hide_env_values = true
     )]
     secret_key: Option<String>,
-    /// Process ids of local servers. Their CPU time is reported as one total. To report gateways
+    /// Process ids of local servers. They are measured as one total. To report gateways
     /// and storage nodes separately, use --data instead.
     #[arg(long, value_name = "PIDS", value_delimiter = ',')]
     pids: Vec<u32>,
@@ -124,7 +125,17 @@ impl BenchGateway {
             true => Vec::new(),
             false => Fabric::Auto.listen_endpoints(&gateway_config.rdma_listen)?,
         };
-        let credentials = config::read_toml_file(&dir.join("credentials"))?;
+        let credentials: Credentials = config::read_toml_file(&dir.join("credentials"))?;
+        // Not an error, because the key may come from the environment, for another cluster.
+        if arguments
+            .access_key
+            .as_ref()
+            .is_some_and(|key| *key != credentials.access_key)
+        {
+            eprintln!(
+                "warning: --data uses the cluster's root user, not the given access key; for another user, pass --endpoint and --at"
+            );
+        }
         let scheme = if gateway_config.tls.is_some() {
             "https"
         } else {

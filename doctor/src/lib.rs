@@ -223,7 +223,10 @@ fn format_text(findings: &[Finding]) -> String {
         (0, _) => format!("no fatal problems; {warning_count} warnings"),
         _ => format!("{fatal_count} fatal problems; {warning_count} warnings"),
     };
-    format!("{text}\n{summary}; {unchecked_count} checks could not be run")
+    format!(
+        "{text}\n{summary}; {unchecked_count} check{} could not be run",
+        if unchecked_count == 1 { "" } else { "s" }
+    )
 }
 
 /// Formats the fixes as a shell script, with the findings as comments.

@@ -211,10 +211,10 @@ pub async fn run(arguments: HardwareArguments, version: &str) -> Result<()> {
     let mut has_any_run = false;
     for check in checks {
         let name = check.name();
-        eprintln!("checking {name}");
         // A driver may crash this process. The report then says where.
         report.start(&name);
         write_report(&report)?;
+        eprintln!("checking {name}");
         match setup.run(*check).await {
             Ok(measurements) => {
                 has_any_run = true;

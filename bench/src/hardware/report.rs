@@ -84,7 +84,7 @@ impl Report {
             "measured",
             "floor",
             "its value",
-            "time, to the floor",
+            "times slower",
         ];
         let sections = [
             ("Machine", self.machine.clone()),
@@ -94,7 +94,11 @@ impl Report {
             ),
             (
                 "Measurements",
-                table::render(&titles, &self.measurement_rows),
+                if self.measurement_rows.is_empty() {
+                    "none".to_owned()
+                } else {
+                    table::render(&titles, &self.measurement_rows)
+                },
             ),
             ("Host", self.host_findings.clone()),
         ];

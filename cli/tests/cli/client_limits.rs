@@ -90,3 +90,11 @@ fn status_names_the_limit_that_rejects_clients() {
         cluster.stop();
     }
 }
+
+#[test]
+fn gateway_does_not_start_with_an_invalid_limit() {
+    let test_dir = TestDirectory::new();
+    let options = [("TENFOUR__GATEWAY__RDMA_CONNECTIONS_MAX", "0")];
+    let error = TestCluster::try_start(&test_dir, 1, &["--nodes", "1"], &options).err();
+    assert!(error.is_some_and(|error| error.contains("invalid rdma_connections_max = 0")));
+}

@@ -4,6 +4,7 @@
 use super::memory::usable_memory_bytes;
 use super::{GatewayFile, NodeFile};
 use crate::process::CONNECTION_DESCRIPTORS;
+use anyhow::{Result, bail};
 use rustix::process::{Resource, getrlimit};
 use tenfour_api_rdma::HandleLimits;
 
@@ -15,7 +16,18 @@ const AUTOMATIC_COUNT_MAX: usize = 8192;
 /// A gateway accepts a connection for each such amount of the machine's memory.
 const MEMORY_BYTES_PER_CLIENT: u64 = 2 << 20;
 /// Range of the values that can be configured for a number of connections or loaded objects.
-pub const CONFIGURED_COUNT_RANGE: std::ops::RangeInclusive<usize> = 1..=1 << 20;
+const CONFIGURED_COUNT_RANGE: std::ops::RangeInclusive<usize> = 1..=100_000;
+
+fn require_count(option: &str, count: Option<usize>) -> Result<()> {
+    match count {
+        Some(count) if !CONFIGURED_COUNT_RANGE.contains(&count) => bail!(
+            "invalid {option} = {count}: must be between {} and {}",
+            CONFIGURED_COUNT_RANGE.start(),
+            CONFIGURED_COUNT_RANGE.end()
+        ),
+        _ => Ok(()),
+    }
+}
 
 /// What a process may use.
 #[derive(Clone, Copy)]
@@ -47,7 +59,18 @@ pub struct ClientLimits {
 }
 
 impl GatewayFile {
-    pub fn client_limits(&self, machine: Machine) -> ClientLimits {
+    pub fn client_limits(&self, machine: Machine) -> Result<ClientLimits> {
+        require_count("rdma_connections_max", self.rdma_connections_max)?;
+        require_count("rdma_connections_per_user", self.rdma_connections_per_user)?;
+        require_count("one_sided_objects", self.one_sided_objects)?;
+        if let (Some(per_user), Some(total)) =
+            (self.rdma_connections_per_user, self.rdma_connections_max)
+            && per_user > total
+        {
+            bail!(
+                "invalid rdma_connections_per_user = {per_user}: must be at most rdma_connections_max = {total}"
+            );
+        }
         let fixed = HandleLimits::default();
         let spare_descriptors = machine
             .descriptor_count
@@ -62,7 +85,7 @@ impl GatewayFile {
                 .min(machine.clients_by_memory())
                 .clamp(512, AUTOMATIC_COUNT_MAX),
         );
-        ClientLimits {
+        Ok(ClientLimits {
             connections,
             connections_per_user: self
                 .rdma_connections_per_user
@@ -82,15 +105,16 @@ impl GatewayFile {
                 ),
                 one_sided_objects: objects as u64,
             },
-        }
+        })
     }
 
     /// Returns the file descriptors that the configured limits need. Automatic limits adapt to what
     /// is left.
     pub fn required_descriptor_count(&self) -> usize {
+        let count = |option: Option<usize>| option.unwrap_or(0).min(*CONFIGURED_COUNT_RANGE.end());
         self.connections_max
-            + self.rdma_connections_max.unwrap_or(0) * DESCRIPTORS_PER_CLIENT
-            + self.one_sided_objects.unwrap_or(0)
+            + count(self.rdma_connections_max) * DESCRIPTORS_PER_CLIENT
+            + count(self.one_sided_objects)
     }
 }
 
@@ -100,13 +124,14 @@ impl NodeFile {
 
     /// Returns the limit of each listener for direct reads. Together they get at most half of the
     /// file descriptors. Each address of `client_listen` may have two listeners.
-    pub fn client_connection_limit(&self, machine: Machine) -> usize {
+    pub fn client_connection_limit(&self, machine: Machine) -> Result<usize> {
+        require_count("client_connections_max", self.client_connections_max)?;
         let by_descriptors = machine.descriptor_count / (4 * self.client_listen.len().max(1));
-        self.client_connections_max.unwrap_or(
+        Ok(self.client_connections_max.unwrap_or(
             by_descriptors
                 .min(machine.clients_by_memory())
                 .max(Self::CLIENT_CONNECTIONS_MIN),
-        )
+        ))
     }
 }
 
@@ -128,7 +153,7 @@ mod tests {
     fn gateway_limits(options: &str, machine: Machine) -> [u64; 4] {
         let file: GatewayFile =
             toml::from_str(&format!("listen = '127.0.0.1:2'\n{options}\n{CLUSTER}")).unwrap();
-        let limits = file.client_limits(machine);
+        let limits = file.client_limits(machine).unwrap();
         [
             limits.connections as u64,
             limits.connections_per_user as u64,
@@ -154,6 +179,7 @@ mod tests {
             toml::from_str::<NodeFile>(&text)
                 .unwrap()
                 .client_connection_limit(machine)
+                .unwrap()
         };
         assert_eq!(limit("", GPU_HOST), 131_072);
         assert_eq!(limit("", SMALL_HOST), 2048);

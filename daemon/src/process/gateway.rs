@@ -39,6 +39,7 @@ use tenfour_ops::requester::iam_directory;
 use tenfour_ops::trace::Tracer;
 use tenfour_outbound::events::EventsConfig;
 use tenfour_rdma::{Endpoint, Fabric, Provider};
+use tenfour_report::units::ByteSize;
 use tenfour_report::units::Period;
 use tenfour_s3::{HttpConfig, ListenSocket, Server, SigV2};
 use tenfour_types::{HostPort, Scaled};
@@ -82,6 +83,17 @@ pub async fn run(
     logging::apply_and_reload_on_sighup(&arguments, &gateway_file)?;
     gateway_file.cluster.add_known_replicas(&config_path);
     gateway_file.cluster.apply_to_process();
+    let limits = gateway_file.client_limits(Machine::of_this_process())?;
+    if !gateway_file.rdma_listen.is_empty() {
+        tracing::info!(
+            rdma_connections_max = limits.connections,
+            rdma_connections_per_user = limits.connections_per_user,
+            rdma_shm_memory = %ByteSize(limits.shm_memory_bytes as u64),
+            one_sided_memory = %ByteSize(limits.handles.one_sided_memory_bytes),
+            one_sided_objects = limits.handles.one_sided_objects,
+            "limits on RDMA clients"
+        );
+    }
     raise_descriptor_limit(gateway_file.required_descriptor_count());
     exclude_memory_from_core_dumps();
     let mut signals = ShutdownSignals::install(arguments.end_with_stdin)?;
@@ -470,7 +482,7 @@ pub(super) fn build_rdma_config(gateway_file: &GatewayFile) -> Result<Option<Rdm
     if gateway_file.rdma_listen.is_empty() {
         return Ok(None);
     }
-    let limits = gateway_file.client_limits(Machine::of_this_process());
+    let limits = gateway_file.client_limits(Machine::of_this_process())?;
     Ok(Some(RdmaConfig {
         region: gateway_file.region.clone(),
         memory_bytes: gateway_file

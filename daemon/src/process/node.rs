@@ -385,7 +385,7 @@ fn build_node_config(
         staging_bytes: node_file.staging_size().as_usize(),
         client_listen: client_listen_endpoints(node_file)?,
         client_bytes: node_file.client_memory_bytes(),
-        client_connections_max: node_file.client_connection_limit(Machine::of_this_process()),
+        client_connections_max: node_file.client_connection_limit(Machine::of_this_process())?,
         client_dc_bytes: client_dc_memory_bytes(node_file)?,
         segment_bytes: u32::try_from(node_file.segment.0)
             .context("the `segment` option must be less than 4GiB")?,

@@ -5,7 +5,7 @@
 //! only on the process's own host.
 
 use super::{codec, disks, gateway, meta, node};
-use crate::config::limits::CONFIGURED_COUNT_RANGE;
+use crate::config::limits::Machine;
 use crate::config::{
     AuditSection, ClusterSection, EventsSection, GatewayFile, LogOptions, MetaFile, NodeFile,
     SignInSection,
@@ -44,17 +44,6 @@ fn validate_common_options(cluster: &ClusterSection, log_options: &impl LogOptio
     log_options
         .log_level()
         .map_or(Ok(()), crate::log::validate_log_filter)
-}
-
-fn require_count(option: &str, count: Option<usize>) -> Result<()> {
-    match count {
-        Some(count) if !CONFIGURED_COUNT_RANGE.contains(&count) => bail!(
-            "invalid {option} = {count}: must be between {} and {}",
-            CONFIGURED_COUNT_RANGE.start(),
-            CONFIGURED_COUNT_RANGE.end()
-        ),
-        _ => Ok(()),
-    }
 }
 
 fn require_min_size(option_name: &str, size: ByteSize, min_bytes: usize) -> Result<()> {
@@ -195,7 +184,7 @@ impl Validate for NodeFile {
             require_short_socket_paths("listen", &self.listen)?;
         }
         require_short_socket_paths("client_listen", &self.client_listen)?;
-        require_count("client_connections_max", self.client_connections_max)?;
+        self.client_connection_limit(Machine::of_this_process())?;
         if let Some(size) = self.client_memory {
             require_min_size("client_memory", size, DIRECT_READ_BYTES_MIN)?;
         }
@@ -272,9 +261,7 @@ impl Validate for GatewayFile {
         }
         require_min_size("pool", self.pool, POOL_BYTES_MIN)?;
         parse_tcp_entries("rdma_listen", &self.rdma_listen)?;
-        require_count("rdma_connections_max", self.rdma_connections_max)?;
-        require_count("rdma_connections_per_user", self.rdma_connections_per_user)?;
-        require_count("one_sided_objects", self.one_sided_objects)?;
+        self.client_limits(Machine::of_this_process())?;
         require_short_socket_paths("rdma_listen", &self.rdma_listen)?;
         if !self.rdma_listen.is_empty() {
             require_min_size("rdma_memory", self.rdma_memory, CLIENT_MEMORY_BYTES_MIN)?;
