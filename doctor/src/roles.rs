@@ -3,12 +3,13 @@
 
 use anyhow::Result;
 use std::path::{Path, PathBuf};
+use tenfour_daemon::config::limits::CONNECTION_DESCRIPTORS;
 use tenfour_daemon::config::{
     self, ClusterSection, GatewayFile, MetaFile, NodeFile, ProcessFile, RoleNotOnHostError,
     SharedConfig, default_config_path,
 };
 use tenfour_daemon::process::validate::{Validate, reject_port_conflicts};
-use tenfour_daemon::process::{CONNECTION_DESCRIPTORS, meta, node};
+use tenfour_daemon::process::{meta, node};
 use tenfour_node::RepairConfig;
 use tenfour_rdma::TRAFFIC_CLASS_DEFAULT;
 use tenfour_types::HostPort;

@@ -98,7 +98,7 @@ async fn probe_forever(config: &NodeConfig, metadata: &Metadata, domain: &Domain
             unreachable_nodes: failed_nodes.map(|(id, _)| *id).collect(),
             unreachable_replicas: metadata.unreachable_replicas(),
             clock_ms: UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64,
-            notices: tenfour_rdma::notices::current(),
+            notices: tenfour_rdma::current_notices(),
         };
         // A node with nothing to report sends nothing, except once to withdraw its last report.
         let has_news = report.has_broken_links() || !report.notices.is_empty();

@@ -95,6 +95,7 @@ pub use rails::sort_nearest_first;
 pub use selection::{Fabric, FabricConfigError, ListenEndpoint, all_and_optional_providers};
 pub use tcp::{configure_socket, listen_on_tcp};
 pub use tenfour_types::Remote;
+pub use verbs::current_notices;
 pub use verbs::foreign::{
     ExposedMemory, ForeignCompletion, ForeignDomain, ForeignPair, LocalDcTarget,
 };

@@ -20,9 +20,7 @@ const NOTICES_MAX: usize = 16;
 /// Each notice and its expiry time, if it has one.
 static NOTICES: Mutex<BTreeMap<Notice, Option<Instant>>> = Mutex::new(BTreeMap::new());
 
-/// Returns this process's current notices.
-pub fn current() -> Vec<Notice> {
-    crate::verbs::read_device_events();
+pub(crate) fn unexpired() -> Vec<Notice> {
     let mut notices = NOTICES.lock();
     remove_expired(&mut notices);
     notices.keys().cloned().collect()

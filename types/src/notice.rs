@@ -1,3 +1,5 @@
+//! Notices that gateways and nodes send with their link reports.
+
 use serde::{Deserialize, Serialize};
 
 /// A sentence from a running process, for `tenfour status`.

@@ -39,7 +39,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
          report node ops remote gateway api-rdma s3 admin"),
     ("doctor", "types rdma metadata-client report node daemon"),
     ("bench", "types access encryption erasure rdma metadata-client outbound kms gpu placement metadata \
-         report ops remote gateway client daemon"),
+         report ops remote gateway client daemon doctor"),
     ("cli", "types access encryption erasure rdma metadata-client outbound kms gpu placement metadata \
          report node ops remote gateway api-rdma s3 admin client daemon doctor bench"),
     ("chaos", "types erasure placement rdma metadata-client metadata report node ops remote \

@@ -76,7 +76,7 @@ impl Report {
             .outcomes
             .iter()
             .map(|(check, outcome)| format!("{check}: {outcome}"));
-        let notices = tenfour_rdma::notices::current()
+        let notices = tenfour_rdma::current_notices()
             .into_iter()
             .map(|notice| format!("note: {}", notice.text));
         let titles = [

@@ -93,8 +93,16 @@ fn status_names_the_limit_that_rejects_clients() {
 
 #[test]
 fn gateway_does_not_start_with_an_invalid_limit() {
-    let test_dir = TestDirectory::new();
-    let options = [("TENFOUR__GATEWAY__RDMA_CONNECTIONS_MAX", "0")];
-    let error = TestCluster::try_start(&test_dir, 1, &["--nodes", "1"], &options).err();
-    assert!(error.is_some_and(|error| error.contains("invalid rdma_connections_max = 0")));
+    let dir = tempfile::tempdir().unwrap();
+    let config_path = dir.path().join("gateway.toml");
+    let config = "listen = '127.0.0.1:0'\nrdma_connections_max = 0\n[cluster]\n\
+                  id = '00112233445566778899aabbccddeeff'\nkey_file = 'key'\nmetadata = ['127.0.0.1:1']";
+    std::fs::write(&config_path, config).unwrap();
+    let output = Command::new(tenfour_binary())
+        .args(["gateway", "--config"])
+        .arg(config_path)
+        .output()
+        .unwrap();
+    assert!(!output.status.success());
+    assert!(String::from_utf8_lossy(&output.stderr).contains("invalid rdma_connections_max = 0"));
 }

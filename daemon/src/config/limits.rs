@@ -3,11 +3,13 @@
 
 use super::memory::usable_memory_bytes;
 use super::{GatewayFile, NodeFile};
-use crate::process::CONNECTION_DESCRIPTORS;
 use anyhow::{Result, bail};
 use rustix::process::{Resource, getrlimit};
 use tenfour_api_rdma::HandleLimits;
 
+/// File descriptors that every process needs for connections, including those that are being
+/// closed.
+pub const CONNECTION_DESCRIPTORS: usize = 1024;
 /// An `shm` connection has a socket, two eventfds and a pool. The other transports need one.
 pub const DESCRIPTORS_PER_CLIENT: usize = 4;
 /// An `shm` connection has four mappings and a loaded object one, and Linux allows a process 65,530

@@ -25,6 +25,7 @@ mod without_metadata;
 
 pub use disks::check_capacity_fits_filesystem;
 
+use crate::config::limits::CONNECTION_DESCRIPTORS;
 use crate::config::{ProcessFile, default_config_path, read_process_config};
 use anyhow::Result;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -37,9 +38,6 @@ use tokio::sync::oneshot;
 /// Line that a server process prints on standard output once it is serving. `tenfour up`, which
 /// supervises the processes of a single-machine cluster, waits for this line.
 pub const READY_LINE: &str = "tenfour: ready";
-/// File descriptors that every process needs for connections, including those that are being
-/// closed.
-pub const CONNECTION_DESCRIPTORS: usize = 1024;
 
 /// Options common to all server processes.
 #[derive(clap::Args, Clone, Debug)]

@@ -27,7 +27,7 @@ impl Gateway {
                 unreachable_nodes: &unreachable_nodes & &previously_unreachable,
                 unreachable_replicas: self.metadata().unreachable_replicas(),
                 clock_ms: now_ms(),
-                notices: tenfour_rdma::notices::current(),
+                notices: tenfour_rdma::current_notices(),
             };
             previously_unreachable = unreachable_nodes;
             let reporter = Reporter::Gateway(self.state.name.clone());

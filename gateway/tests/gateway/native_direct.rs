@@ -466,7 +466,7 @@ async fn readers_beyond_a_nodes_limit_are_served_by_the_gateway() {
         fixture
             .read_and_verify(&second_client, "object", 0, OBJECT_BYTES)
             .await;
-        tenfour_rdma::notices::current()
+        tenfour_rdma::current_notices()
             .iter()
             .any(|notice| notice.text.contains("`client_connections_max`"))
     })

@@ -406,7 +406,7 @@ async fn limit_on_loaded_objects_is_enforced_and_reported() {
         [ReadMode::Mapped, ReadMode::Request]
     );
     assert!(
-        tenfour_rdma::notices::current()
+        tenfour_rdma::current_notices()
             .iter()
             .any(|notice| notice.text.contains("`one_sided_objects`"))
     );

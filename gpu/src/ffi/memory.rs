@@ -7,8 +7,6 @@
 //! Invariant: each allocation is freed once, after its last use. Memory that a hung device may
 //! still use is leaked instead.
 
-use super::region::{CudaDevices, CudaMemory, CudaRegion, PointerError};
-use parking_lot::Mutex;
 use std::any::Any;
 use std::fmt;
 use std::ops::{Deref, DerefMut};
@@ -352,28 +350,6 @@ impl DeviceMemory {
             });
         }
         self.module.make_context_current()
-    }
-}
-
-impl DeviceMemory {
-    /// Turns the memory into a region like an application's, which can be exported to a network card.
-    pub fn into_region(self) -> Result<CudaRegion, PointerError> {
-        struct Owner(Mutex<DeviceMemory>);
-        // SAFETY: the owner keeps the memory allocated, and never changes it.
-        unsafe impl CudaMemory for Owner {
-            fn address(&self) -> u64 {
-                self.0.lock().start_address
-            }
-
-            fn bytes(&self) -> usize {
-                self.0.lock().size_bytes
-            }
-
-            fn is_writable(&self) -> bool {
-                true
-            }
-        }
-        CudaDevices::default().region(Owner(Mutex::new(self)))
     }
 }
 

@@ -22,6 +22,7 @@ use parking_lot::Mutex;
 use tenfour_types::Scaled;
 
 use super::DriverResultExt;
+use super::memory::DeviceMemory;
 use super::probe::driver_is_present;
 use super::worker::DeviceWorker;
 use crate::device::{DeviceError, call_with_timeout, catch_driver_panic};
@@ -336,6 +337,28 @@ impl CudaRegion {
                 status => return status.result().with_call_name("cuStreamQuery"),
             }
         }
+    }
+}
+
+impl DeviceMemory {
+    /// Turns the memory into a region like an application's, which can be exported to a network card.
+    pub fn into_region(self) -> Result<CudaRegion, PointerError> {
+        struct Owner(Mutex<DeviceMemory>);
+        // SAFETY: the owner keeps the memory allocated, and never changes it.
+        unsafe impl CudaMemory for Owner {
+            fn address(&self) -> u64 {
+                self.0.lock().address()
+            }
+
+            fn bytes(&self) -> usize {
+                self.0.lock().bytes()
+            }
+
+            fn is_writable(&self) -> bool {
+                true
+            }
+        }
+        CudaDevices::default().region(Owner(Mutex::new(self)))
     }
 }
 

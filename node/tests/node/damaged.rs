@@ -80,7 +80,13 @@ pub fn list_files(dir: &Path) -> Vec<PathBuf> {
 
 /// Inverts up to 16 bytes at `offset`.
 pub fn flip_bytes(path: &Path, offset: u64) {
-    let file = File::options().read(true).write(true).open(path).unwrap();
+    flip_bytes_of_file(
+        &File::options().read(true).write(true).open(path).unwrap(),
+        offset,
+    );
+}
+
+pub fn flip_bytes_of_file(file: &File, offset: u64) {
     let mut bytes = vec![0; 16.min(file.metadata().unwrap().len() - offset) as usize];
     file.read_exact_at(&mut bytes, offset).unwrap();
     bytes.iter_mut().for_each(|byte| *byte ^= 0xff);

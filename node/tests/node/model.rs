@@ -5,7 +5,7 @@
 //! shards may appear.
 
 use crate::damaged::{
-    flip_bytes, flush_memtables, list_files, retry_until_rebuilt, retry_while_overloaded,
+    flip_bytes_of_file, flush_memtables, list_files, retry_until_rebuilt, retry_while_overloaded,
 };
 use crate::support::{
     DiskFixture, TestStore, copy_dir, create_disk_store, delete_keys, fetch_and_check,
@@ -14,7 +14,8 @@ use crate::support::{
 };
 use proptest::prelude::*;
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::fs::File;
+use std::path::PathBuf;
 use std::sync::mpsc::Receiver;
 use std::time::Duration;
 use tenfour_node::disk::Faults;
@@ -68,8 +69,8 @@ struct ModelTest {
     foreground_segments_max: usize,
 }
 
-fn file_length(path: &Path) -> u64 {
-    path.metadata().unwrap().len()
+fn file_length(file: &File) -> u64 {
+    file.metadata().unwrap().len()
 }
 
 fn payload_bytes_of(shard_number: u64) -> usize {
@@ -199,12 +200,14 @@ impl ModelTest {
         } else {
             None
         };
+        // An open index removes obsolete files in the background.
         let files: Vec<_> = list_files(&index_dir)
             .into_iter()
-            .filter(|path| file_length(path) > 0)
+            .filter_map(|path| File::options().read(true).write(true).open(path).ok())
+            .filter(|file| file_length(file) > 0)
             .collect();
-        let path = &files[file_index % files.len()];
-        flip_bytes(path, offset % file_length(path));
+        let file = &files[file_index % files.len()];
+        flip_bytes_of_file(file, offset % file_length(file));
         self.disk_store = store_opened_before_damage.or_else(|| self.open_store());
     }
 

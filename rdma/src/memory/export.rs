@@ -6,12 +6,12 @@
 //! keeps its mapping therefore never sees any other data.
 #![allow(unsafe_code)] // Creates slices over the mapping.
 
-use super::{Frozen, HostMemory, PAGE_BYTES, Pool, SealedMapping};
+use super::host::ExportMapping;
+use super::{Frozen, PAGE_BYTES, Pool, SealedMapping};
 use parking_lot::Mutex;
 use std::io;
 use std::ops::{Deref, DerefMut};
 use std::os::fd::BorrowedFd;
-use std::ptr::NonNull;
 use std::sync::Arc;
 use tenfour_types::bugs::{Bug, is_planted};
 
@@ -84,22 +84,5 @@ impl Export {
 
     pub(crate) fn file(&self) -> BorrowedFd<'_> {
         self.mapping.file()
-    }
-}
-
-pub(super) struct ExportMapping(Arc<SealedMapping>);
-
-// SAFETY: the mapping is initialised, and stays mapped until its last reference is dropped.
-unsafe impl HostMemory for ExportMapping {
-    fn start(&self) -> NonNull<u8> {
-        self.0.base_address()
-    }
-
-    fn bytes(&self) -> usize {
-        self.0.bytes()
-    }
-
-    fn is_writable(&self) -> bool {
-        false
     }
 }

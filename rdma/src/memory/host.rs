@@ -19,7 +19,7 @@
 #![allow(unsafe_code)] // This module describes memory by pointer and length.
 
 use super::counters::AdoptedMemoryCounters;
-use super::export::ExportMapping;
+use super::mapping::SealedMapping;
 use super::pages::PagePool;
 use super::release::release;
 use parking_lot::Mutex;
@@ -171,5 +171,23 @@ impl Drop for AdoptedMemory {
             let owner = std::mem::replace(&mut self.owner, Box::new(()));
             release((registrations, owner), self.bytes);
         }
+    }
+}
+
+/// The owner of an export's memory.
+pub(super) struct ExportMapping(pub(super) Arc<SealedMapping>);
+
+// SAFETY: the mapping is initialised, and stays mapped until its last reference is dropped.
+unsafe impl HostMemory for ExportMapping {
+    fn start(&self) -> NonNull<u8> {
+        self.0.base_address()
+    }
+
+    fn bytes(&self) -> usize {
+        self.0.bytes()
+    }
+
+    fn is_writable(&self) -> bool {
+        false
     }
 }

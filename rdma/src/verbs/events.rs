@@ -16,6 +16,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::mem::zeroed;
 use std::os::fd::BorrowedFd;
 use std::sync::{Arc, Weak};
+use tenfour_types::Notice;
 
 /// Number of failed queue pairs that are remembered until their connections notice.
 const FAILED_QUEUE_PAIRS_MAX: usize = 4096;
@@ -193,10 +194,11 @@ fn read_event(context: Context) -> Option<DeviceEvent> {
     }
 }
 
-/// Reads the pending events of all devices that this process uses.
-pub(crate) fn read_device_events() {
+/// Returns this process's notices, including those for its devices' pending events.
+pub fn current_notices() -> Vec<Notice> {
     let all_events = EVENTS_OF_OPEN_DEVICES.lock().clone();
     for events in all_events.iter().filter_map(Weak::upgrade) {
         events.read_pending();
     }
+    notices::unexpired()
 }

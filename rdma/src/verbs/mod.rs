@@ -43,7 +43,7 @@ mod sys;
 mod threads;
 
 pub(crate) use device::{DeviceSet, available};
-pub(crate) use events::read_device_events;
+pub use events::current_notices;
 pub(crate) use link::VerbsLink;
 pub(crate) use setup::{
     ConnectRequest, PendingConnection, VerbsListener, accept_and_authenticate,

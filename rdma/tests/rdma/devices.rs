@@ -75,7 +75,7 @@ mod verbs {
             .await
             .unwrap();
         let is_reported = || {
-            let notices = tenfour_rdma::notices::current();
+            let notices = tenfour_rdma::current_notices();
             notices.iter().any(|notice| {
                 notice.is_warning
                     && notice

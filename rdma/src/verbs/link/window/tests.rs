@@ -15,7 +15,7 @@ use crate::{
     Buffer, ClusterKey, ConnectOptions, Connection, Domain, DomainConfig, GRANT_TTL_UNLIMITED,
     Provider,
 };
-use crate::{ConnectionError, ExportBuffer, HostMemory, Remote, notices};
+use crate::{ConnectionError, ExportBuffer, HostMemory, Remote, current_notices};
 use rustix::mm::{MapFlags, ProtFlags};
 use std::ptr::NonNull;
 use std::sync::atomic::AtomicU64;
@@ -442,7 +442,7 @@ async fn failed_queue_pair_is_not_blamed_on_the_peer() {
         .unwrap();
     assert_eq!(local.error(), Some(ConnectionError::LocalDevice));
     assert_ne!(remote.error(), Some(ConnectionError::LocalDevice));
-    assert!(notices::current().iter().any(|notice| {
+    assert!(current_notices().iter().any(|notice| {
         notice.is_warning
             && notice
                 .text
