@@ -14,7 +14,7 @@ use super::context::{Context, OpenDevice, check_not_forked};
 use super::events::DeviceEvents;
 use super::ffi::{Access, MemoryRegion, MemoryWindow, ProtectionDomain, device_names};
 use super::message::SLOT_BYTES;
-use super::sys::{ibv_device_cap_flags, load_libraries};
+use super::sys::{ibv_device_cap_flags, is_libibverbs_preloaded, load_libraries};
 use crate::Unavailable;
 use crate::engine::grants::ADDRESS_BASE;
 use crate::list_ports;
@@ -41,6 +41,10 @@ pub(super) const SYSFS_DEVICES_DIR: &str = "/sys/class/infiniband";
 /// Checks that this machine has an RDMA device that this process may use.
 pub(crate) fn available() -> Result<(), Unavailable> {
     check_not_forked().map_err(Unavailable::new)?;
+    // A machine without a device never loads the libraries.
+    if list_ports(Path::new("/")).is_empty() && !is_libibverbs_preloaded() {
+        return Err(Unavailable::new("this machine has no RDMA device"));
+    }
     let reason = match device_names() {
         Ok(names) if !names.is_empty() => return Ok(()),
         _ if list_ports(Path::new("/")).is_empty() => "this machine has no RDMA device".to_owned(),

@@ -64,6 +64,12 @@ pub(in crate::verbs) fn load_libraries() -> Result<(), &'static str> {
     FUNCTIONS.as_ref().map(drop).map_err(String::as_str)
 }
 
+/// Whether the process already has an implementation of libibverbs, such as a mock card.
+pub(in crate::verbs) fn is_libibverbs_preloaded() -> bool {
+    // SAFETY: this only looks up a symbol, whose name is NUL-terminated.
+    !unsafe { libc::dlsym(libc::RTLD_DEFAULT, c"ibv_get_device_list".as_ptr()) }.is_null()
+}
+
 macro_rules! library_functions {
     ($($library:ident { $(fn $name:ident($($parameter:ident: $type:ty),*) $(-> $result:ty)?;)+ })+) => {
         struct Functions {
