@@ -37,7 +37,7 @@ pub fn warn(text: String) {
     }
 }
 
-/// Records why this process will not use its host's RDMA devices, if the host has any.
+/// Records why a listener or fabric of this process will not use its host's RDMA devices, if the host has any.
 pub fn explain_unused_device(reason: impl Display) {
     explain_tcp(&reason, None);
 }
@@ -50,7 +50,7 @@ pub(crate) fn explain_peer_fallback(reason: impl Display) {
 fn explain_tcp(reason: &dyn Display, lifetime: Option<Duration>) {
     static HAS_DEVICE: LazyLock<bool> = LazyLock::new(|| !list_ports(Path::new("/")).is_empty());
     if *HAS_DEVICE {
-        let text = format!("the host's RDMA device is not used, because {reason}");
+        let text = format!("some traffic bypasses the host's RDMA device, because {reason}");
         record(
             &Notice {
                 is_warning: false,

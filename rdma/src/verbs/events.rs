@@ -113,6 +113,20 @@ impl DeviceEvents {
 }
 
 impl Faults {
+    /// Warnings expire, so these are renewed for as long as their cause lasts.
+    fn warn_of_lasting_faults(&self, device: &str) {
+        if self.has_device_failed {
+            notices::warn(format!(
+                "the RDMA device {device} failed: see the kernel's log"
+            ));
+        }
+        for port in &self.down_ports {
+            notices::warn(format!(
+                "port {port} of the RDMA device {device} went down: check its cable and switch"
+            ));
+        }
+    }
+
     fn apply(&mut self, device: &str, event: DeviceEvent) {
         let problem = match event {
             DeviceEvent::PeerRequestDenied { number } => {
@@ -130,13 +144,11 @@ impl Faults {
             }
             DeviceEvent::PortDown { port } => {
                 self.down_ports.insert(port);
-                format!(
-                    "port {port} of the RDMA device {device} went down: check its cable and switch"
-                )
+                return self.warn_of_lasting_faults(device);
             }
             DeviceEvent::DeviceFailed => {
                 self.has_device_failed = true;
-                format!("the RDMA device {device} failed: see the kernel's log")
+                return self.warn_of_lasting_faults(device);
             }
             DeviceEvent::CompletionQueueOverrun => {
                 format!(
@@ -199,6 +211,10 @@ pub fn current_notices() -> Vec<Notice> {
     let all_events = EVENTS_OF_OPEN_DEVICES.lock().clone();
     for events in all_events.iter().filter_map(Weak::upgrade) {
         events.read_pending();
+        events
+            .faults
+            .lock()
+            .warn_of_lasting_faults(&events.device.name());
     }
     notices::unexpired()
 }

@@ -5,7 +5,8 @@
 //! The window is bound by a work request on the connection's own queue pair. A message that is
 //! posted later therefore cannot reach the peer before the window is bound. However, the peer may
 //! learn the grant's key through another channel, so `open_window` also waits briefly for the bind
-//! to complete, unless this end is sending data: it then uses the connection itself.
+//! to complete. It does not wait while data requests are outstanding, since the bind queues behind
+//! them. A key may therefore take another channel only if this end sends nothing, as in direct reads.
 //!
 //! To revoke the grant, another work request (`IBV_WR_LOCAL_INV`) invalidates the window. Once that
 //! request completes, no access is in progress, and no new access can succeed. The window is then
