@@ -61,7 +61,9 @@ def check_wheel_and_status(data: Path) -> None:
 
     assert Path(tenfour.__file__).resolve().is_relative_to(UNPACKED)
     options = ("--data", str(data), "--nodes", "3", "--fabric", "tcp", "--rdma", f"{ADDRESS}:9100", *SLOW_MACHINE)
-    with subprocess.Popen([TENFOUR, "up", "--end-with-stdin", *options], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as up:
+    # Too little for the default of `rdma_token_memory`, which must not keep the gateway from starting.
+    environment = {**os.environ, "TENFOUR__GATEWAY__RDMA_MEMORY": "64MiB"}
+    with subprocess.Popen([TENFOUR, "up", "--end-with-stdin", *options], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=environment) as up:
         assert up.stdin and up.stdout and any(line.startswith("tenfour is up") for line in up.stdout)
         keys = tomllib.loads((data / "credentials").read_text())
         with tenfour.Client(f"verbs:{ADDRESS}:9100", **keys) as client:
@@ -70,7 +72,7 @@ def check_wheel_and_status(data: Path) -> None:
             client.put_object("packaged", "key", content)
             assert client.get_object("packaged", "key") == content and client.transport == "verbs"
         deadline = time.monotonic() + 120
-        while "RDMA device is not used, because the configuration has fabric = tcp" not in run(TENFOUR, "status", "--data", str(data)):
+        while "RDMA device, because the configuration has fabric = tcp" not in run(TENFOUR, "status", "--data", str(data)):
             assert time.monotonic() < deadline, "status does not say why TCP is used"
             time.sleep(5)
         up.stdin.close()

@@ -517,6 +517,13 @@ fn rdma_token_memory_bytes(gateway_file: &GatewayFile) -> Result<usize> {
         return Ok(0);
     }
     if token_memory_bytes + CLIENT_MEMORY_BYTES_MIN > gateway_file.rdma_memory.as_usize() {
+        // A small `rdma_memory` that works on a host without a device must also work on one with.
+        if gateway_file.rdma_token_memory == defaults::token_memory() {
+            tenfour_rdma::notices::explain_unused_device(
+                "rdma_memory has no space for rdma_token_memory, which the clients of other vendors need",
+            );
+            return Ok(0);
+        }
         bail!(
             "rdma_token_memory is part of rdma_memory, and must leave at least 16 MiB of it for \
              clients of tenfour's native RDMA protocol: raise rdma_memory, or lower rdma_token_memory (0 disables \
@@ -532,7 +539,7 @@ fn build_rdma_token_config(gateway_file: &GatewayFile) -> Result<TokenConfig> {
     if gateway_file.rdma_listen.is_empty() {
         return Ok(TokenConfig::default());
     }
-    rdma_token_memory_bytes(gateway_file)?;
+    let reserved_bytes = rdma_token_memory_bytes(gateway_file)?;
     let endpoints = Fabric::Auto
         .listen_endpoints(&gateway_file.rdma_listen)
         .context("invalid rdma_listen")?;
@@ -553,7 +560,10 @@ fn build_rdma_token_config(gateway_file: &GatewayFile) -> Result<TokenConfig> {
         .context("invalid rdma_address")?;
     // Set `memory_bytes` even without an RDMA device. Clients are then told that the device is
     // missing, not that the feature is disabled.
-    let memory_bytes = gateway_file.rdma_token_memory.as_usize();
+    let memory_bytes = match Provider::Verbs.check_available() {
+        Ok(()) => reserved_bytes,
+        Err(_) => gateway_file.rdma_token_memory.as_usize(),
+    };
     let default_config = TokenConfig::default();
     let dc_key = gateway_file.rdma_dc_key.unwrap_or(default_config.dc_key);
     Ok(TokenConfig {
