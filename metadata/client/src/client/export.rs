@@ -102,8 +102,12 @@ impl Metadata {
     ) -> Result<Option<Vec<GroupExport>>, MetadataError> {
         let deadline = Instant::now() + SNAPSHOT_TIMEOUT.scaled();
         self.refresh_config().await?;
+        let mut prefers_leaders = false;
         loop {
-            let failure_reason = match self.try_freeze_all_groups(base_log_indexes).await {
+            let failure_reason = match self
+                .try_freeze_all_groups(base_log_indexes, prefers_leaders)
+                .await
+            {
                 Ok(None) => return Ok(None),
                 Ok(Some(exports))
                     if exports.iter().all(|export| {
@@ -122,6 +126,9 @@ impl Metadata {
                     "a metadata group was split while the snapshot was being taken".to_owned()
                 }
                 Ok(Some(_)) => {
+                    // A follower learns that a fence is committed only with the next entry or
+                    // heartbeat. While fences keep coming, it is always one behind.
+                    prefers_leaders = true;
                     "the cluster configuration changed while the metadata snapshot was being taken"
                         .to_owned()
                 }
@@ -156,6 +163,7 @@ impl Metadata {
     async fn try_freeze_all_groups(
         &self,
         base_log_indexes: Option<&GroupLogIndexes>,
+        prefers_leaders: bool,
     ) -> Result<Option<Vec<GroupExport>>, MetadataError> {
         let connections = self.open_dedicated_connections().await;
         let mut freeze_futures = Vec::new();
@@ -170,6 +178,7 @@ impl Metadata {
                 &connections,
                 group,
                 base_log_index.flatten(),
+                prefers_leaders,
             ));
         }
         let mut exports = Vec::new();
@@ -183,13 +192,14 @@ impl Metadata {
         Ok(Some(exports))
     }
 
-    /// Freezes one of groups 1..n on any replica, preferring followers. Returns `None` if no
+    /// Freezes one of groups 1..n on any replica, by default a follower. Returns `None` if no
     /// replica has the changes after `base_log_index`.
     async fn freeze_on_any_replica(
         &self,
         connections: &ConnectionResults,
         group: MetaGroupId,
         base_log_index: Option<u64>,
+        prefers_leader: bool,
     ) -> Result<Option<GroupExport>, MetadataError> {
         if self.level() < INCREMENTAL_BACKUPS_LEVEL {
             return freeze_on_leader(connections, group).await.map(Some);
@@ -205,11 +215,15 @@ impl Metadata {
             )
             .await?
             .applied_index;
-        // Start at a random replica, so that one damaged replica does not affect every backup.
-        let first_replica_index = rand::random_range(0..connections.len().max(1));
+        let first_replica_index = if prefers_leader {
+            self.inner.router.leader_position(group)
+        } else {
+            // Start at a random replica, so that one damaged replica does not affect every backup.
+            rand::random_range(0..connections.len().max(1))
+        };
         let mut failure_reason = "no metadata replica responded".to_owned();
         let mut may_have_changes = true;
-        for allow_leader in [false, true] {
+        for allow_leader in [prefers_leader, true] {
             let request = ExportRequest::BeginWithOptions(ExportOptions {
                 min_applied_index,
                 since_log_index: base_log_index,

@@ -443,7 +443,7 @@ impl Router {
         }
     }
 
-    fn leader_position(&self, group: MetaGroupId) -> usize {
+    pub(super) fn leader_position(&self, group: MetaGroupId) -> usize {
         self.leader_positions
             .get(usize::from(group.0))
             .map_or(0, |cached_position| cached_position.load(Ordering::Relaxed))
