@@ -19,6 +19,10 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 use tenfour_client::S3;
+use tenfour_daemon::config::{ClusterSection, read_gateway_key_settings};
+use tenfour_daemon::internal_gateway::default_gateway_config;
+use tenfour_gateway::GatewayConfig;
+use tenfour_gateway::jobs::COMMAND_GATEWAY_SUFFIX;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::timeout;
@@ -424,6 +428,18 @@ fn find_free_port_range(count: u16) -> Result<u16> {
     candidate_first_ports
         .find(is_port_range_free)
         .context("failed to find enough consecutive free ports for the gateways")
+}
+
+/// Returns the configuration of a gateway inside the harness. It has the master keys of the gateway
+/// at `gateway_config_path`, and is assigned no background work.
+pub fn harness_gateway_config(
+    section: &ClusterSection,
+    gateway_config_path: &Path,
+) -> Result<GatewayConfig> {
+    let mut config = default_gateway_config(section, "tcp".parse()?)?;
+    config.keys = read_gateway_key_settings(gateway_config_path)?.load_keys_config()?;
+    config.name.push_str(COMMAND_GATEWAY_SUFFIX);
+    Ok(config)
 }
 
 /// Creates a bucket as the root user.

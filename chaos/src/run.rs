@@ -9,6 +9,7 @@
 
 use crate::checks;
 use crate::checks::Violation;
+use crate::checks::appends::AppendWorkload;
 use crate::checks::availability;
 use crate::checks::availability::{
     RECOVERY_TIMEOUT, verify_all_data_readable, verify_endpoints_accept_writes,
@@ -21,7 +22,10 @@ use crate::checks::handles;
 use crate::checks::health;
 use crate::checks::intruders::{Intruder, IntruderReport};
 use crate::checks::replicas::ElectionMonitor;
-use crate::cluster::{BACKUP_INTERVAL, Cluster, ClusterOptions, META_REPLICA_COUNT, create_bucket};
+use crate::cluster::{
+    BACKUP_INTERVAL, Cluster, ClusterOptions, META_REPLICA_COUNT, create_bucket,
+    harness_gateway_config,
+};
 use crate::faults::proxy::FaultInjectingProxy;
 use crate::faults::{inject_faults, is_mount_point, wait_for_processes};
 use crate::load::direct::DirectReader;
@@ -44,6 +48,7 @@ use std::process::Command;
 use std::time::{Duration, SystemTime};
 use tempfile::TempDir;
 use tenfour_daemon::connect::read_local_cluster_section;
+use tenfour_types::level::APPEND_LEVEL;
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, sleep};
 
@@ -55,6 +60,8 @@ const MIN_REPAIR_WAIT: Duration = Duration::from_secs(20);
 /// Each gateway has one client that connects through a fault-injecting proxy. That client's id is
 /// this value plus the gateway's number.
 const PROXY_CLIENT_ID_BASE: u16 = 900;
+/// Long enough for a log to count as idle between two appends, so that it is merged as it grows.
+const APPEND_TICK: Duration = Duration::from_millis(400);
 
 /// Options of `tenfour-chaos run`.
 #[derive(clap::Args, Clone, Debug)]
@@ -450,6 +457,20 @@ async fn run_load_and_faults(
         intruder_tasks.spawn_local(unauthorized_client.run(deadline));
     }
     let metadata_client = tenfour_daemon::connect::connect(&cluster_section).await?;
+    let mut append_task = None;
+    if metadata_client.refresh_level().await?.level >= APPEND_LEVEL {
+        let workload = AppendWorkload::start(
+            metadata_client.clone(),
+            &cluster.http_endpoints,
+            &cluster.rdma_endpoints,
+            recorder.clone(),
+            APPEND_TICK,
+        )
+        .await?;
+        append_task = Some(tokio::task::spawn_local(workload.run(seed, deadline)));
+    } else {
+        println!("appends: skipped, because the cluster's level is below {APPEND_LEVEL}");
+    }
     let election_monitor_task = tokio::spawn(ElectionMonitor::poll_replicas(
         metadata_client.clone(),
         META_REPLICA_COUNT as usize,
@@ -563,6 +584,15 @@ async fn run_load_and_faults(
         .ok()
         .map(|elapsed| time_since_faults + *elapsed);
     violations.extend(remote_task.await?.finish().await);
+    let mut append_workload = None;
+    if let Some(append_task) = append_task {
+        let (workload, append_violations) = append_task.await?;
+        println!("{}", workload.counts());
+        violations.extend(append_violations);
+        let config = harness_gateway_config(&cluster_section, &gateway_config_path)?;
+        violations.extend(workload.finish_merging(config).await);
+        append_workload = Some(workload);
+    }
     let mut processes_stopped_in_tolerance_check = Vec::new();
     if repair_result.is_ok() {
         match health::verify_claimed_tolerance(cluster, &metadata_client, seed).await {
@@ -604,6 +634,9 @@ async fn run_load_and_faults(
                 .await
                 .1,
         );
+        if let Some(workload) = &append_workload {
+            violations.extend(workload.verify().await);
+        }
     }
     let final_usage = resources::usage_by_process(cluster);
     violations.extend(resources::check_usage(&initial_usage, &final_usage));

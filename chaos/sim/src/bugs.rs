@@ -25,7 +25,7 @@ type BugScenario = (Bug, &'static str, &'static [&'static str]);
 /// clients.
 const CORRUPTION_LOG_MESSAGE: &str = "shards arrived damaged but are intact";
 
-const SCENARIOS: [BugScenario; 24] = [
+const SCENARIOS: [BugScenario; 26] = [
     (
         Bug::AckBeforeFsync,
         "--plain --load-s 1 --faults blackout",
@@ -185,6 +185,18 @@ const SCENARIOS: [BugScenario; 24] = [
         Bug::ListingPageSkipped,
         "--plain --remotes --nodes 3 --load-s 1 --clients 1 --bytes-max 10KiB --faults none",
         &["I17 at 0 µs: verify reports"],
+    ),
+    // Writers repeat appends as if the response had been lost.
+    (
+        Bug::AppendDuplicated,
+        "--plain --appends --nodes 3 --load-s 0.5 --clients 1 --bytes-max 10KiB --faults none",
+        &["I18 at 0 µs: duplicated record"],
+    ),
+    // Writers compete for one offset.
+    (
+        Bug::AppendLost,
+        "--plain --appends --nodes 3 --load-s 0.5 --clients 1 --bytes-max 10KiB --faults none",
+        &["I18 at 0 µs: lost record"],
     ),
 ];
 

@@ -60,6 +60,8 @@ pub struct ClusterSize {
 pub struct ServerOptions {
     pub use_direct_reads: bool,
     pub use_backups: bool,
+    /// Whether odd-numbered gateways encrypt new objects by default.
+    pub has_encrypting_gateways: bool,
     /// Whether a node that stays down is marked out, so that its shards are rebuilt elsewhere.
     pub marks_nodes_out: bool,
 }
@@ -361,7 +363,7 @@ impl Cluster {
                  \"/common/master.key\"\nencrypt = {}\nrdma_listen = [\"tcp:{}\"]\n\
                  rdma_memory = \"32MiB\"\nrdma_token_memory = \"0B\"\n",
                 expiry::LIFECYCLE_DAY.as_secs(),
-                id_in_role % 2 == 1,
+                self.options.has_encrypting_gateways && id_in_role % 2 == 1,
                 socket_address(machine, RDMA_PORT)
             ),
         };

@@ -85,6 +85,9 @@ struct Arguments {
     /// Also import a bucket from, and replicate another to, a remote store that misbehaves.
     #[arg(long, conflicts_with = "permanent")]
     remotes: bool,
+    /// Also append to logs, with competing writers and waiting readers.
+    #[arg(long, conflicts_with = "permanent")]
+    appends: bool,
     /// Inject one fault of a metadata replica and one of a node that never end. The other machines
     /// must serve every request, and restore every stripe.
     #[arg(long, conflicts_with = "faults")]
@@ -146,6 +149,7 @@ impl Arguments {
             ("--plain", self.plain),
             ("--backups", self.backups),
             ("--remotes", self.remotes),
+            ("--appends", self.appends),
             ("--permanent", self.permanent),
         ];
         let set_flags = flags.into_iter().filter(|(_, is_set)| *is_set);

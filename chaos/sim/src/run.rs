@@ -16,6 +16,8 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
+use tenfour_chaos::checks::accounting::check_live_bytes;
+use tenfour_chaos::checks::appends::{AppendCounts, AppendWorkload};
 use tenfour_chaos::checks::availability::{
     RECOVERY_TIMEOUT, verify_all_data_readable, verify_endpoints_accept_writes,
 };
@@ -26,8 +28,9 @@ use tenfour_chaos::checks::disks;
 use tenfour_chaos::checks::handles;
 use tenfour_chaos::checks::replicas::ElectionMonitor;
 use tenfour_chaos::checks::{self, Violation, spread};
+use tenfour_chaos::cluster::harness_gateway_config;
 use tenfour_chaos::load::direct::DirectReader;
-use tenfour_chaos::load::endpoint::{BUCKET, Endpoint};
+use tenfour_chaos::load::endpoint::{BUCKET, Endpoint, PART_BYTES};
 use tenfour_chaos::load::expiry;
 use tenfour_chaos::load::history::OperationRecord;
 use tenfour_chaos::load::permissions;
@@ -44,6 +47,8 @@ use tenfour_types::bugs::RAFT_PANIC_FILE;
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, sleep, timeout_at};
 
+const APPEND_TICK: Duration = Duration::from_millis(60);
+
 /// Location and message of each panic in a simulated thread.
 static PANICS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
@@ -59,6 +64,7 @@ pub struct RunOptions {
     pub use_direct_reads: bool,
     pub use_backups: bool,
     pub use_remotes: bool,
+    pub use_appends: bool,
     /// Whether faults never end, in place of those of `fault_spec`.
     pub has_permanent_faults: bool,
     pub fault_spec: FaultSpec,
@@ -66,11 +72,22 @@ pub struct RunOptions {
     pub time_scale: TimeScale,
 }
 
+impl RunOptions {
+    /// Whether the run leaves no noncurrent versions, multipart uploads or backups.
+    fn stores_only_current_objects(&self) -> bool {
+        !self.use_versioned_bucket
+            && !self.use_remotes
+            && !self.use_backups
+            && self.max_object_bytes <= PART_BYTES as u64
+    }
+}
+
 pub struct RunResult {
     /// The operations as observed by the clients.
     pub history: Vec<OperationRecord>,
     /// The faults that were injected.
     pub faults: Vec<Fault>,
+    pub append_counts: Option<AppendCounts>,
     pub violations: Vec<Violation>,
 }
 
@@ -99,6 +116,8 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     let server_options = ServerOptions {
         use_direct_reads: options.use_direct_reads,
         use_backups: options.use_backups,
+        // An append is rejected if its gateway's default encryption differs from the object's.
+        has_encrypting_gateways: !options.use_appends,
         marks_nodes_out: options.has_permanent_faults,
     };
     let (cluster, metadata) =
@@ -140,6 +159,19 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     }
     kernel::trace_message("the cluster is up; starting the load");
     let history_recorder = HistoryRecorder::default();
+    let mut append_workload = None;
+    if options.use_appends {
+        append_workload = Some(
+            AppendWorkload::start(
+                metadata.clone(),
+                &cluster.s3_endpoints(),
+                &cluster.rdma_endpoints(),
+                history_recorder.clone(),
+                APPEND_TICK,
+            )
+            .await?,
+        );
+    }
     let load_start = Instant::now();
     let mut client_tasks = JoinSet::new();
     let client_endpoints = endpoints
@@ -158,6 +190,9 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
         direct_reader.map(|reader| tokio::task::spawn_local(reader.run(load_end)));
     let remote_task =
         remote_workload.map(|workload| tokio::task::spawn_local(workload.run(load_end)));
+    let append_task = append_workload
+        .take()
+        .map(|workload| tokio::task::spawn_local(workload.run(seed, load_end)));
     // Test lifecycle expiry only if the load lasts long enough for objects to expire.
     let is_expiry_enabled =
         options.use_versioned_bucket && options.load_duration >= 2 * expiry::LIFECYCLE_DAY;
@@ -256,6 +291,15 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     if let Some(remote_task) = remote_task {
         violations.extend(remote_task.await?.finish().await);
     }
+    if let Some(append_task) = append_task {
+        let (workload, append_violations) = append_task.await?;
+        violations.extend(append_violations);
+        let gateway = cluster.machines_with_role(Role::Gateway).next();
+        let config_path = cluster.config_path(gateway.context("the cluster has no gateway")?);
+        let config = harness_gateway_config(&Cluster::read_cluster_section()?, &config_path)?;
+        violations.extend(workload.finish_merging(config).await);
+        append_workload = Some(workload);
+    }
     violations.extend(
         injection_errors
             .iter()
@@ -296,13 +340,19 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
         // garbage-collected by mistake, their metadata is gone too. Comparing the disks with the
         // metadata then finds nothing wrong, so only a read detects the loss.
         let read_back = async || {
-            verify_all_data_readable(
+            let (_, mut violations) = verify_all_data_readable(
                 endpoints.get(..1).unwrap_or_default(),
                 &history_recorder,
                 seed,
             )
-            .await
-            .1
+            .await;
+            if let Some(workload) = &append_workload {
+                violations.extend(workload.verify().await);
+                if options.stores_only_current_objects() {
+                    violations.extend(check_live_bytes(&metadata).await);
+                }
+            }
+            violations
         };
         let final_check_result = verify_after_convergence(
             &cluster,
@@ -348,6 +398,7 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     Ok(RunResult {
         history,
         faults: faults.clone(),
+        append_counts: append_workload.as_ref().map(AppendWorkload::counts),
         violations,
     })
 }

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 /// The options that successive seeds use in turn.
-const PROFILES: [&str; 11] = [
+const PROFILES: [&str; 14] = [
     "--load-s 3 --clients 2 --bytes-max 256KiB",
     "--load-s 3 --clients 2 --bytes-max 512KiB --nodes 3",
     "--load-s 1 --clients 2 --bytes-max 256KiB --plain --permanent",
@@ -21,6 +21,9 @@ const PROFILES: [&str; 11] = [
     "--load-s 2 --clients 2 --bytes-max 256KiB --faults split,kill,power-cut,firewall,cut-pair",
     "--load-s 4 --clients 1 --bytes-max 10KiB --plain --faults move,rollback,throttle,kill",
     "--load-s 3 --clients 1 --bytes-max 10KiB --plain --nodes 5 --remotes",
+    "--load-s 4 --clients 1 --bytes-max 10KiB --plain --appends",
+    "--load-s 4 --clients 1 --bytes-max 10KiB --plain --appends --nodes 3 --backups",
+    "--load-s 3 --clients 1 --bytes-max 10KiB --plain --appends --nodes 3 --faults split,kill,late",
 ];
 
 /// Options of `tenfour-sim soak`.

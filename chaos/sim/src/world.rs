@@ -33,7 +33,7 @@ pub struct SeedProcess {
 
 /// The result of running one seed.
 pub struct SeedOutcome {
-    /// Human-readable report: one line, plus details of any violations.
+    /// Human-readable report: a summary, plus details of any violations.
     pub report: String,
     /// The number of simulated system calls and their digest, as one line of text printed by the
     /// child. Two runs of one seed must print the same text.
@@ -121,6 +121,7 @@ pub fn run_in_process(arguments: &Arguments) -> Result<bool> {
         use_direct_reads: arguments.direct_reads,
         use_backups: arguments.backups,
         use_remotes: arguments.remotes,
+        use_appends: arguments.appends,
         has_permanent_faults: arguments.permanent,
         fault_spec: arguments.fault_spec(),
         time_scale: arguments.timeout_scale,
@@ -148,7 +149,7 @@ pub fn run_in_process(arguments: &Arguments) -> Result<bool> {
     Ok(result.violations.is_empty())
 }
 
-/// Formats a one-line summary of the run. If an invariant was violated, appends the operations on
+/// Formats a summary of the run. If an invariant was violated, appends the operations on
 /// the affected object keys, and the command that reproduces the run.
 fn format_summary(
     seed: u64,
@@ -172,6 +173,9 @@ fn format_summary(
             "INVARIANTS VIOLATED"
         }
     );
+    if let Some(counts) = result.append_counts {
+        let _ = writeln!(summary, "  {counts}");
+    }
     if result.violations.is_empty() {
         return summary;
     }

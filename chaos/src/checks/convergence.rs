@@ -35,7 +35,7 @@ const GC_COUNT_INCREASE_FOR_NEW_PASS: u64 = 3;
 /// Time after the last fault within which every stripe must have all 14 shards again.
 pub const REPAIR_TIMEOUT: Duration = Duration::from_secs(90);
 /// Time after the last write within which garbage must be collected.
-const GC_TIMEOUT: Duration = Duration::from_secs(90);
+pub(super) const GC_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 /// A snapshot of the cluster map and of all stripe rows. A stripe row is the metadata of one
@@ -100,7 +100,7 @@ pub fn unreachable_cluster_violation(error: &anyhow::Error) -> Violation {
 
 /// Polls `check_pending` until it returns `None`, and returns the elapsed time. While work remains,
 /// `check_pending` returns a description of it. A timeout error contains the last description.
-async fn wait_while_pending(
+pub(super) async fn wait_while_pending(
     timeout: Duration,
     mut check_pending: impl AsyncFnMut() -> Result<Option<String>>,
 ) -> Result<Duration> {

@@ -1,6 +1,8 @@
 //! The checkers for the invariants that `docs/TESTING.md` lists as I1, I2 and so on. `check` runs
 //! those checkers that need only the history of client operations.
 
+pub mod accounting;
+pub mod appends;
 pub mod availability;
 pub mod convergence;
 pub mod disks;

@@ -3,7 +3,7 @@
 
 mod store;
 
-use crate::cluster::ROOT_CREDENTIALS;
+use crate::cluster::{ROOT_CREDENTIALS, harness_gateway_config};
 use crate::violation::Violation;
 use anyhow::{Context, Result, bail, ensure};
 use rand::rngs::StdRng;
@@ -12,9 +12,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 use store::RemoteStore;
-use tenfour_daemon::config::{ClusterSection, read_gateway_key_settings};
-use tenfour_daemon::internal_gateway::default_gateway_config;
-use tenfour_gateway::jobs::COMMAND_GATEWAY_SUFFIX;
+use tenfour_daemon::config::ClusterSection;
 use tenfour_gateway::{Gateway, GatewayConfig};
 use tenfour_remote::client::{Endpoint, ListQuery, Method, RemoteClient, RemoteError};
 use tenfour_remote::import::{Import, ImportSettings, disable_tombstones};
@@ -72,9 +70,7 @@ impl RemoteWorkload {
         let connect = |url: &String| {
             RemoteClient::new(Endpoint::new(url, "us-east-1", access_key)?, secret_key)
         };
-        let mut gateway_config = default_gateway_config(section, "tcp".parse()?)?;
-        gateway_config.keys = read_gateway_key_settings(gateway_config_path)?.load_keys_config()?;
-        gateway_config.name.push_str(COMMAND_GATEWAY_SUFFIX);
+        let gateway_config = harness_gateway_config(section, gateway_config_path)?;
         let is_store_disguised = seed % 2 == 1;
         let mut workload = Self {
             store: RemoteStore::start(gateway_urls, store_port, is_store_disguised, seed).await?,

@@ -442,7 +442,7 @@ fn all_element_texts<'a>(xml: &'a str, element_name: &str) -> Vec<&'a str> {
 }
 
 /// Returns the S3 error code, or an empty string if there is none.
-pub(super) fn error_code(error: &ClientError) -> &str {
+pub(crate) fn error_code(error: &ClientError) -> &str {
     match error {
         ClientError::Status { text: body, .. } => {
             first_element_text(body, "Code").unwrap_or_default()
