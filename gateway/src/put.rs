@@ -1,5 +1,5 @@
-//! **The PUT protocol** for objects and parts. Each numbered step says what a crash there leaves
-//! behind.
+//! **The PUT protocol** for objects, parts and appends. Each numbered step says what a crash there
+//! leaves behind.
 //!
 //! A request uses memory for at most three stripes, regardless of object size. While stripe *n* is
 //! written to the nodes, *n* + 1 is encoded and *n* + 2 is received. A request that cannot get
@@ -13,6 +13,7 @@
 //! Invariant: a PUT is acknowledged only after all shards of every stripe are durable
 //! ([`DurableStripe`]) and the commit has succeeded.
 
+mod append;
 mod encrypted;
 mod planner;
 mod rewrite;
@@ -29,6 +30,7 @@ use crate::pack::StripeBatch;
 use crate::shared::GatewayState;
 use crate::stripe::{AddressedStripe, EncodedStripe, buffer_sizes};
 use crate::stripe::{StripeBuilder, StripeError};
+use append::AppendBody;
 use futures::StreamExt as _;
 use futures::future::poll_fn;
 use futures::stream::FuturesUnordered;
@@ -40,7 +42,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use tenfour_encryption::{DataKey, plaintext_bytes};
 use tenfour_erasure::geometry::StripeGeometry;
-use tenfour_metadata_client::api::index::IndexSuccess;
+use tenfour_metadata_client::api::index::{Append, AppendRejection, IndexSuccess};
 use tenfour_metadata_client::api::{IndexCommand, IndexRejection, Part};
 use tenfour_metadata_client::jobs::BackgroundTask;
 use tenfour_metadata_client::{Lease, StripeTicket};
@@ -56,7 +58,7 @@ use tenfour_ops::transfer::{
 use tenfour_ops::transport::TransportSet;
 use tenfour_rdma::Buffer;
 use tenfour_types::limits::{PARTS_MAX, PUT_BYTES_MAX};
-use tenfour_types::{Body, CommandId, Extent, Manifest, MetaGroupId, StripeRow};
+use tenfour_types::{Body, Checksum, CommandId, Extent, Manifest, MetaGroupId, StripeRow};
 
 /// Maximum number of one request's stripes being written to the nodes concurrently.
 const STRIPES_IN_FLIGHT_MAX: usize = 2;
@@ -86,13 +88,22 @@ impl Gateway {
             .metadata()
             .group_of(authorization.bucket.id, destination.key());
 
-        let (body_summary, durable_data) = self
-            .write_stripes(
-                group_id,
-                UserFlow::for_account(&authorizer.fair_queue_name(&self.metadata().config())),
-                source,
-            )
-            .await?;
+        let user_flow =
+            UserFlow::for_account(&authorizer.fair_queue_name(&self.metadata().config()));
+        let mut append_body = None;
+        let source: &mut dyn ObjectSource = if let WriteDestination::Append { .. } = destination {
+            tenfour_ops::append::check_level(self.metadata().level())
+                .map_err(WriteError::InsufficientFeatureLevel)?;
+            if authorization.bucket.is_versioned() {
+                return Err(AppendRejection::VersionedBucket.into());
+            }
+            append_body.insert(AppendBody::new(source))
+        } else {
+            source
+        };
+        let (body_summary, mut durable_data) =
+            self.write_stripes(group_id, user_flow, source).await?;
+        durable_data.crcs = append_body.map(|body| body.crcs).unwrap_or_default();
 
         // 7. Commit the stripe rows and the manifest, with the precondition, in one Raft entry. The
         //    PUT takes effect here. A crash before the commit is sent leaves the same garbage as
@@ -254,16 +265,10 @@ impl Gateway {
         authorizer: &dyn Authorize,
         authorization: Authorization,
         destination: &WriteDestination,
-        body_summary: BodySummary,
-        durable_data: DurableData,
+        mut body_summary: BodySummary,
+        mut durable_data: DurableData,
     ) -> Result<PutResult, WriteError> {
-        let DurableData {
-            stripe_tickets,
-            stripe_rows,
-            extents,
-            transports,
-            batch: _batch,
-        } = durable_data;
+        let stripe_tickets = std::mem::take(&mut durable_data.stripe_tickets);
         let modified_ms = now_ms();
         let bucket_id = authorization.bucket.id;
         // Whether the bucket is versioned, according to the configuration of the last commit
@@ -277,8 +282,7 @@ impl Gateway {
                 command_id,
                 &body_summary,
                 modified_ms,
-                extents.clone(),
-                stripe_rows.clone(),
+                &durable_data,
             )
         };
         let commit_result = self
@@ -296,14 +300,23 @@ impl Gateway {
             IndexSuccess::Version(id) if is_versioned.into_inner() => Some(id),
             _ => None,
         };
+        let mut size = durable_data.size();
+        if let (WriteDestination::Append { request, .. }, IndexSuccess::Appended(etag)) =
+            (destination, commit_success)
+        {
+            size += request.offset;
+            body_summary.etag = etag;
+            increment(&self.state.counters.appends);
+        }
         failpoints::trigger(failpoints::COMMITTED);
         increment(&self.state.counters.puts);
         Ok(PutResult {
             command_id: version_command_id,
             version_id,
             summary: body_summary,
+            size,
             modified_ms,
-            transports,
+            transports: durable_data.transports,
         })
     }
 }
@@ -521,12 +534,21 @@ pub(crate) struct DurableData {
     /// The object's ranges in the stripes, in object order.
     pub(crate) extents: Vec<Extent>,
     pub(crate) transports: TransportSet,
+    /// Computed only for an append.
+    crcs: Vec<Checksum>,
     /// If the data is in a shared stripe, the batch of small objects that wrote it. The reference
     /// is held until the commit, because the next batch waits for this one to finish.
     pub(crate) batch: Option<Arc<StripeBatch>>,
 }
 
 impl DurableData {
+    fn size(&self) -> u64 {
+        self.extents
+            .iter()
+            .map(|extent| u64::from(extent.bytes))
+            .sum()
+    }
+
     /// Appends `next_data`, which must come directly after this data in the object.
     pub(crate) fn append(&mut self, next_data: Self) {
         self.stripe_tickets.extend(next_data.stripe_tickets);
@@ -544,16 +566,23 @@ fn build_commit_command(
     command_id: CommandId,
     body_summary: &BodySummary,
     modified_ms: u64,
-    extents: Vec<Extent>,
-    stripe_rows: Vec<StripeRow>,
+    durable_data: &DurableData,
 ) -> IndexCommand {
-    let size = extents.iter().map(|extent| u64::from(extent.bytes)).sum();
+    let size = durable_data.size();
+    let extents = durable_data.extents.clone();
+    let stripe_rows = durable_data.stripe_rows.clone();
     let BodySummary { etag, checksums } = body_summary.clone();
     match destination.clone() {
         WriteDestination::Object {
             key,
             headers,
             precondition,
+        }
+        | WriteDestination::Append {
+            key,
+            headers,
+            precondition,
+            ..
         } => {
             let body = Body::Extents(extents);
             let (headers, attributes) = split_attributes(headers);
@@ -566,6 +595,23 @@ fn build_commit_command(
                 headers,
                 body,
             };
+            if let WriteDestination::Append { request, .. } = destination {
+                let append = Box::new(Append {
+                    offset: request.offset,
+                    writer: request.writer,
+                    precondition,
+                    manifest,
+                    stripes: stripe_rows,
+                    new_version: bucket.new_version_params(&key, attributes, modified_ms),
+                    checksum_kind: request.checksum_kind,
+                    crcs: durable_data.crcs.clone(),
+                });
+                return IndexCommand::Append {
+                    bucket: bucket.id,
+                    key,
+                    append,
+                };
+            }
             if let Some(version_identity) = VersionIdentity::from_headers(&manifest.headers) {
                 return version_identity.build_insert_command(
                     bucket,
@@ -630,6 +676,7 @@ fn to_write_error(error: CommitError) -> WriteError {
             IndexRejection::NoSuchKey => WriteError::NoSuchKey,
             IndexRejection::NoSuchUpload => WriteError::NoSuchUpload,
             IndexRejection::Locked => WriteError::Locked,
+            IndexRejection::Append(rejection) => rejection.into(),
             IndexRejection::BucketClosed => AccessError::NoSuchBucket.into(),
             IndexRejection::StaleEpoch { .. } => {
                 WriteError::DisksUnavailable(rejection.to_string())

@@ -114,7 +114,12 @@ impl Gateway {
             authorizer,
             destination,
             bucket,
-            required_usage: Usage::of_object(size),
+            required_usage: match destination {
+                WriteDestination::Append { request, .. } if request.offset > 0 => {
+                    Usage::of_parts(size)
+                }
+                _ => Usage::of_object(size),
+            },
         };
         self.check_quota_of_scope(
             &pending_write,
@@ -255,6 +260,12 @@ impl Gateway {
     async fn replaced_usage(&self, pending_write: &PendingWrite<'_>) -> Result<Usage, QueryError> {
         let (key, upload_and_part_number) = match pending_write.destination {
             WriteDestination::Object { key, .. } => (key, None),
+            WriteDestination::Append { key, .. } => {
+                let usage = self
+                    .null_version_usage(pending_write.authorizer, key)
+                    .await?;
+                return Ok(Usage { bytes: 0, ..usage });
+            }
             WriteDestination::Part {
                 key,
                 upload_id,
@@ -375,7 +386,9 @@ impl PendingWrite<'_> {
     /// `required_usage`.
     fn added_usage(&self) -> Usage {
         match self.destination {
-            WriteDestination::Object { .. } => self.required_usage,
+            WriteDestination::Object { .. } | WriteDestination::Append { .. } => {
+                self.required_usage
+            }
             WriteDestination::Part { .. } => Usage::of_parts(self.required_usage.bytes),
         }
     }

@@ -55,7 +55,7 @@ EVALUATED = {
     "x-amz-tagging-directive": "unknown", "x-amz-mp-object-size": "99", "x-amz-object-attributes": "unknown", "x-amz-object-lock-mode": "GOVERNANCE",
     "x-amz-object-lock-retain-until-date": "2100-01-01T00:00:00Z", "x-amz-object-ownership": "unknown", "x-amz-tagging": "a=1&a=2",
     "x-amz-skip-destination-validation": "unknown", "x-amz-transition-default-minimum-object-size": "unknown",
-    f"{SSE}-aws-kms-key-id": "unknown", f"{SSE}-context": "unknown",
+    f"{SSE}-aws-kms-key-id": "unknown", f"{SSE}-context": "unknown", "x-amz-write-offset-bytes": "99",
     **{f"x-amz-checksum-{name}": zeros(count) for name, count in CHECKSUM_BYTES.items()},
     **{f"x-amz-grant-{name}": "unknown" for name in ("full-control", "read", "read-acp", "write", "write-acp")},
     **{f"x-amz-{source}server-side-encryption-customer-{name}": "unknown" for source in ("", "copy-source-") for name in ("algorithm", "key", "key-md5")},
@@ -65,7 +65,7 @@ ANSWERED = {"x-amz-checksum-mode": ("ENABLED", "x-amz-checksum-crc64nvme")}
 # Rejected with 501.
 REJECTED = {
     "x-amz-bucket-namespace": "account-regional", "x-amz-object-lock-event-hold": "ON", "x-amz-object-lock-event-hold-duration-days": "1",
-    "x-amz-object-lock-event-hold-duration-years": "1", "x-amz-website-redirect-location": "/", "x-amz-write-offset-bytes": "5",
+    "x-amz-object-lock-event-hold-duration-years": "1", "x-amz-website-redirect-location": "/",
 }
 # Ignored, by header or by operation and header, and why that is safe.
 HARMLESS = {

@@ -88,6 +88,10 @@ pub enum Bug {
     UnboundedSubstitution,
     /// An import skips the second page of its source's listing.
     ListingPageSkipped,
+    /// A writer's repeated append is stored again, at the object's end.
+    AppendDuplicated,
+    /// An append that lost the race for its offset is acknowledged.
+    AppendLost,
 }
 
 /// No planted bug has the given name.
@@ -96,7 +100,7 @@ pub enum Bug {
 pub struct UnknownBug;
 
 impl Bug {
-    pub const ALL: [Self; 28] = [
+    pub const ALL: [Self; 30] = [
         Self::AckBeforeFsync,
         Self::DirectoryNotFsynced,
         Self::DigestIgnored,
@@ -125,6 +129,8 @@ impl Bug {
         Self::DirectGrantNotRevoked,
         Self::UnboundedSubstitution,
         Self::ListingPageSkipped,
+        Self::AppendDuplicated,
+        Self::AppendLost,
     ];
 
     /// Looks up a bug by name. The error lists the known names.
@@ -166,6 +172,8 @@ impl Bug {
             Self::DirectGrantNotRevoked => "direct-late-write",
             Self::UnboundedSubstitution => "unbounded-substitution",
             Self::ListingPageSkipped => "listing-page-skipped",
+            Self::AppendDuplicated => "append-duplicated",
+            Self::AppendLost => "append-lost",
         }
     }
 }

@@ -160,6 +160,9 @@ pub const STAGED_ENCRYPTION_LEVEL: Level = Level(5);
 /// version that it replaces.
 pub const CAUTIOUS_REPLICATION_LEVEL: Level = Level(5);
 
+/// From this level on, clients can append to objects.
+pub const APPEND_LEVEL: Level = Level(5);
+
 /// The number of variants of a serialized enum at each released feature level, starting with
 /// [`Level::FIRST`].
 #[derive(Clone, Copy, Debug)]

@@ -10,6 +10,7 @@
 //! or reads a clock.
 
 mod address;
+pub mod append;
 pub mod backoff;
 pub mod bugs;
 pub mod codec;

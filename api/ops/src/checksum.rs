@@ -7,6 +7,7 @@ use crate::transfer::ComputedDigests;
 use aws_lc_rs::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY, SHA256};
 use crc_fast::CrcAlgorithm;
 use tenfour_erasure::Md5;
+use tenfour_metadata_client::api::index::concat_crcs;
 use tenfour_types::{Checksum, ChecksumKind, ETag};
 
 /// All kinds, in the order in which responses list them.
@@ -193,7 +194,8 @@ pub fn combine_part_checksums(
     part_sizes_and_checksums: &[(u64, Option<&Checksum>)],
 ) -> Option<Checksum> {
     if is_full_object {
-        return combine_crcs(kind, part_sizes_and_checksums);
+        return concat_crcs(part_sizes_and_checksums.iter().copied())
+            .filter(|crc| crc.kind == kind);
     }
     let mut hasher = ChecksumHasher::new(kind);
     for (_, checksum) in part_sizes_and_checksums {
@@ -202,36 +204,6 @@ pub fn combine_part_checksums(
     Some(Checksum {
         parts: Some(u32::try_from(part_sizes_and_checksums.len()).ok()?),
         ..hasher.finish()
-    })
-}
-
-fn combine_crcs(
-    kind: ChecksumKind,
-    part_sizes_and_checksums: &[(u64, Option<&Checksum>)],
-) -> Option<Checksum> {
-    let algorithm = crc_algorithm(kind)?;
-    let mut combined_crc: Option<u64> = None;
-    for &(part_size, checksum) in part_sizes_and_checksums {
-        let part_crc = parse_be_u64(&checksum?.value)?;
-        combined_crc = Some(match combined_crc {
-            None => part_crc,
-            Some(prefix_crc) => {
-                crc_fast::checksum_combine(algorithm, prefix_crc, part_crc, part_size)
-            }
-        });
-    }
-    Some(Checksum {
-        kind,
-        value: crc_to_be_bytes(kind, combined_crc?),
-        parts: None,
-    })
-}
-
-fn parse_be_u64(bytes: &[u8]) -> Option<u64> {
-    (bytes.len() <= 8).then(|| {
-        bytes
-            .iter()
-            .fold(0, |number, &byte| (number << 8) | u64::from(byte))
     })
 }
 

@@ -76,6 +76,10 @@ pub struct GatewayCounters {
     pub packed_objects: AtomicU64,
     /// Small objects that were moved from one shared stripe to a new one.
     pub repacked_objects: AtomicU64,
+    /// Acknowledged appends. They also count as PUTs.
+    pub appends: AtomicU64,
+    /// Chunks of appended objects that were merged into larger ones.
+    pub merged_chunks: AtomicU64,
     /// Shards written to a second disk because the first was slow.
     pub write_hedges: AtomicU64,
     /// Shards written to a substitute disk because their assigned disk was unavailable, was slow or
@@ -166,6 +170,8 @@ impl GatewayCounters {
             ("shared_stripes", &self.shared_stripes),
             ("packed_objects", &self.packed_objects),
             ("repacked_objects", &self.repacked_objects),
+            ("appends", &self.appends),
+            ("merged_chunks", &self.merged_chunks),
             ("write_hedges", &self.write_hedges),
             ("substitutes", &self.substitute_writes),
             ("read_hedges", &self.read_hedges),

@@ -16,6 +16,7 @@
 pub mod acls;
 pub mod actions;
 pub mod amend;
+pub mod append;
 pub mod attributes;
 pub mod audit;
 pub mod batch;
@@ -353,6 +354,7 @@ impl From<IndexRejection> for OpError {
             IndexRejection::InvalidPart(part_number) => Self::InvalidPart(part_number),
             IndexRejection::InvalidPartOrder => Self::InvalidPartOrder,
             IndexRejection::PartTooSmall(part_number) => Self::PartTooSmall(part_number),
+            IndexRejection::ObjectGrew => Self::InvalidRequest(error.to_string()),
             // DeleteBucket has closed the bucket to writes. Report a retryable error, because the
             // bucket is reopened if it turns out not to be empty.
             IndexRejection::BucketClosed => Self::BucketClosing,

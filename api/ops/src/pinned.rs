@@ -160,14 +160,15 @@ impl PinnedVersion {
         Ok(())
     }
 
-    /// Whether `object` is the pinned version. Does not compare `manifest.version`, because that
-    /// changes when an existing version is rewritten in encrypted form.
+    /// Whether `object` is the pinned version. An append keeps only `manifest.version`, and
+    /// encryption in place changes only that.
     fn is_same_version(&self, object: &OpenObject) -> bool {
         let pinned_manifest = &self.manifest;
         let other_manifest = &object.manifest;
-        (pinned_manifest.etag, pinned_manifest.modified_ms)
-            == (other_manifest.etag, other_manifest.modified_ms)
-            && self.attributes.lock().id == object.attributes.id
+        pinned_manifest.version == other_manifest.version
+            || ((pinned_manifest.etag, pinned_manifest.modified_ms)
+                == (other_manifest.etag, other_manifest.modified_ms)
+                && self.attributes.lock().id == object.attributes.id)
     }
 
     fn update_attributes_if_newer(

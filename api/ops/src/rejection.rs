@@ -14,6 +14,7 @@ use std::borrow::Cow;
 use tenfour_access::directory::escape_unprintable;
 use tenfour_kms::KeyError;
 use tenfour_metadata_client::api::ClusterRejection;
+use tenfour_metadata_client::api::index::AppendRejection;
 pub use tenfour_types::native::Retry;
 use tenfour_types::{VersionId, native};
 
@@ -277,11 +278,28 @@ impl From<SourceError> for Rejection {
     }
 }
 
+impl From<AppendRejection> for Rejection {
+    fn from(error: AppendRejection) -> Self {
+        let code = match error {
+            AppendRejection::WrongOffset => "InvalidWriteOffset",
+            AppendRejection::EmptyBody => "InvalidArgument",
+            AppendRejection::ChecksumMismatch(_)
+            | AppendRejection::ChangesMetadata(_)
+            | AppendRejection::VersionedBucket => "InvalidRequest",
+            AppendRejection::EncryptionMismatch => "EncryptionTypeMismatch",
+            AppendRejection::ObjectTooLarge => "EntityTooLarge",
+            AppendRejection::DataKeyChanged => return service_unavailable(&error.to_string()),
+        };
+        rejection_with_status(code, 400, error.to_string())
+    }
+}
+
 impl From<WriteError> for Rejection {
     fn from(error: WriteError) -> Self {
         match error {
             WriteError::Access(error) => error.into(),
             WriteError::Source(error) => error.into(),
+            WriteError::Append(error) => error.into(),
             WriteError::PreconditionFailed => precondition_failed(),
             WriteError::NoSuchKey => no_such_key(),
             WriteError::NoSuchUpload => no_such_upload(),

@@ -13,12 +13,14 @@ use std::ops::Deref;
 use std::sync::Arc;
 use tenfour_encryption::DataKey;
 use tenfour_metadata_client::api::cluster::BucketSettings;
-use tenfour_metadata_client::api::index::{EventKind, EventNotification, NewVersion};
+use tenfour_metadata_client::api::index::{
+    AppendRejection, EventKind, EventNotification, NewVersion,
+};
 use tenfour_metadata_client::api::{Bucket, Config, Precondition};
 use tenfour_types::direct::{self, Chunk, DigestKind, DirectReadSupport};
 use tenfour_types::{
-    Attributes, BucketName, Checksum, CommandId, ETag, Headers, LeaseId, Manifest, ObjectKey,
-    Retention, UploadId, VersionId, Versioning,
+    Attributes, BucketName, Checksum, ChecksumKind, CommandId, ETag, Headers, LeaseId, Manifest,
+    ObjectKey, Retention, UploadId, VersionId, Versioning,
 };
 use thiserror::Error;
 
@@ -336,12 +338,29 @@ pub enum WriteDestination {
         /// 1 to 10,000.
         part_number: u32,
     },
+    /// The end of an object. The headers are stored only if the append creates the object.
+    Append {
+        key: ObjectKey,
+        headers: Headers,
+        precondition: Precondition,
+        request: AppendRequest,
+    },
+}
+
+/// What distinguishes an append from a PUT.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct AppendRequest {
+    pub offset: u64,
+    /// Makes a retry of this append harmless.
+    pub writer: Option<u128>,
+    /// Set only if the client chose an algorithm.
+    pub checksum_kind: Option<ChecksumKind>,
 }
 
 impl WriteDestination {
     pub fn key(&self) -> &ObjectKey {
         match self {
-            Self::Object { key, .. } | Self::Part { key, .. } => key,
+            Self::Object { key, .. } | Self::Part { key, .. } | Self::Append { key, .. } => key,
         }
     }
 }
@@ -353,6 +372,8 @@ pub struct PutResult {
     /// The S3 version id, in a versioned bucket.
     pub version_id: Option<VersionId>,
     pub summary: BodySummary,
+    /// The size of the object or part. After an append, it includes the earlier bytes.
+    pub size: u64,
     /// Milliseconds since the Unix epoch.
     pub modified_ms: u64,
     /// The transports (RDMA verbs, shared memory, TCP) that carried the shards to the storage
@@ -546,6 +567,8 @@ pub enum WriteError {
     Access(#[from] AccessError),
     #[error(transparent)]
     Source(#[from] SourceError),
+    #[error(transparent)]
+    Append(#[from] AppendRejection),
     #[error("precondition failed")]
     PreconditionFailed,
     /// `If-Match` on a key that does not exist.

@@ -278,11 +278,11 @@ impl Gateway {
         );
         let stage_and_switch = async {
             let mut parts = Vec::new();
-            for unit in units {
+            for (position, unit) in (1..).zip(units) {
                 self.require_space_to_encrypt().await?;
                 let job = self.metadata().job(JobKind::Encrypt);
                 let data = self.copy_unit(job, source, unit, Some(data_key)).await?;
-                let number = unit.part.as_ref().map_or(1, |(number, _)| *number);
+                let number = unit.part_number().unwrap_or(position);
                 let put_part = |command_id| IndexCommand::PutPart {
                     bucket,
                     key: key.clone(),

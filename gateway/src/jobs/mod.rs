@@ -6,8 +6,9 @@
 //! - `lifecycle` expires objects and uploads.
 //! - `link_reports` reports broken network links.
 //! - `replication` replicates buckets to other S3 stores.
-//! - `rewrite` copies objects into new stripes, under one of three policies: `repack` combines
-//!   small objects, `restripe` applies the cluster's current shape, and `encrypt` encrypts.
+//! - `rewrite` copies objects into new stripes, under one of four policies: `repack` combines
+//!   small objects, `merge` combines small appends, `restripe` applies the cluster's current shape,
+//!   and `encrypt` encrypts.
 //!
 //! The `assignment` module gives each metadata group's work to one live gateway.
 
@@ -18,6 +19,7 @@ pub mod encrypt;
 mod import;
 mod lifecycle;
 mod link_reports;
+mod merge;
 mod prefault;
 mod repack;
 mod replication;
@@ -46,6 +48,9 @@ impl Gateway {
             self.start_event_delivery(),
             self.spawn_job(JobKind::Repack, move |gateway| {
                 gateway.repack_daily(has_automatic_backups)
+            }),
+            self.spawn_job(JobKind::Merge, move |gateway| {
+                gateway.merge_continuously(has_automatic_backups)
             }),
             self.spawn_job(JobKind::Restripe, move |gateway| {
                 gateway.restripe_when_needed(has_automatic_backups)

@@ -21,8 +21,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tenfour_metadata_client::MetadataError;
 use tenfour_metadata_client::api::index::{
-    ListVersionsRequest, RestripedCopy, STRIPES_MAX, Segment, ShapeCounts, VersionEntry,
-    VersionListEntry,
+    ListVersionsRequest, STRIPES_MAX, Segment, ShapeCounts, VersionEntry, VersionListEntry,
 };
 use tenfour_metadata_client::api::queries;
 use tenfour_metadata_client::api::{Envelope, IndexCommand};
@@ -330,20 +329,7 @@ impl Gateway {
                 return Ok(VersionOutcome::SkippedSseC);
             }
             let job = self.metadata().job(JobKind::Restripe);
-            let data = self.copy_unit(job, &source, &unit, None).await?;
-            let build_command = |_| IndexCommand::Restripe {
-                bucket,
-                key: source.key.clone(),
-                version: source.version_ref(),
-                copy: RestripedCopy {
-                    source_manifest_version: entry.command_id,
-                    part_number: unit.part.as_ref().map(|(number, _)| *number),
-                    extents: data.extents.clone(),
-                    stripes: data.stripe_rows.clone(),
-                },
-            };
-            self.commit_rewrite(&source, &source, data.stripe_tickets, &build_command)
-                .await?;
+            self.move_unit(job, &source, &unit).await?;
             outcome = VersionOutcome::Restriped;
         }
         Ok(outcome)

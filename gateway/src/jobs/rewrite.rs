@@ -1,5 +1,5 @@
-//! Rewrites an object version's data into new stripes. Repacking, restriping and encryption in
-//! place are policies that choose the versions, and the command that switches to the copy.
+//! Rewrites an object version's data into new stripes. Repacking, merging, restriping and encryption
+//! in place are policies that choose the versions, and the command that switches to the copy.
 //!
 //! 1. Check for free space, since the old stripes are freed only after the next metadata backup.
 //! 2. Read the version, one part at a time, and write it to new stripes.
@@ -15,7 +15,8 @@ use crate::memory::UserFlow;
 use crate::put::DurableData;
 use tenfour_encryption::DataKey;
 use tenfour_metadata_client::api::cluster::ClusterStatus;
-use tenfour_metadata_client::api::{Bucket, Config, IndexCommand, queries};
+use tenfour_metadata_client::api::index::{CHUNKS_MAX, Chunk, MergedChunk, RestripedCopy};
+use tenfour_metadata_client::api::{Bucket, Config, IndexCommand, IndexRejection, queries};
 use tenfour_metadata_client::jobs::{Job, JobKind};
 use tenfour_metadata_client::{MetadataError, StripeTicket};
 use tenfour_ops::OpError;
@@ -24,8 +25,12 @@ use tenfour_ops::transfer::{
     AccessError, Authorize, AuthorizedBucket, BodyStream as _, BodySummary, ComputedDigests,
     ObjectSource, OpenObject, ReadError, ReadRange, SourceError,
 };
-use tenfour_types::limits::LIST_KEYS_MAX;
+use tenfour_types::level::APPEND_LEVEL;
+use tenfour_types::limits::{LIST_KEYS_MAX, PARTS_MAX};
 use tenfour_types::{BucketId, Checksum, CommandId, MetaGroupId, ObjectKey, VersionId, VersionRef};
+
+/// An appended object is rewritten in units of at least this size, unless its chunks are tiny.
+const CHUNK_UNIT_BYTES: u64 = 64 << 20;
 
 /// The version that is rewritten. It authorizes any access to its bucket, while that exists.
 pub(super) struct SourceVersion {
@@ -59,14 +64,40 @@ impl Authorize for SourceVersion {
     }
 }
 
-/// One part of a multipart object, or a whole single-part object.
+pub(super) enum UnitKind {
+    WholeObject,
+    /// A part's number and checksums.
+    Part(u32, Vec<Checksum>),
+    /// Adjacent chunks of an appended object, described as one.
+    Chunks(Chunk),
+}
+
+/// The range of an object that one command moves.
 pub(super) struct RewriteUnit {
-    /// The part's number and checksums.
-    pub(super) part: Option<(u32, Vec<Checksum>)>,
+    pub(super) kind: UnitKind,
     pub(super) offset: u64,
     pub(super) size: u64,
     /// The command that stored the version's data.
     pub(super) manifest_version: CommandId,
+}
+
+impl RewriteUnit {
+    pub(super) fn of_chunks(chunks: &[Chunk], manifest_version: CommandId) -> Self {
+        let chunk = Chunk::concat(chunks);
+        Self {
+            offset: chunk.offset,
+            size: chunk.size,
+            kind: UnitKind::Chunks(chunk),
+            manifest_version,
+        }
+    }
+
+    pub(super) fn part_number(&self) -> Option<u32> {
+        match self.kind {
+            UnitKind::Part(number, _) => Some(number),
+            _ => None,
+        }
+    }
 }
 
 impl Gateway {
@@ -126,7 +157,7 @@ impl Gateway {
             };
             for part in page.parts {
                 units.push(RewriteUnit {
-                    part: Some((part.number, part.checksums)),
+                    kind: UnitKind::Part(part.number, part.checksums),
                     offset,
                     size: part.size,
                     manifest_version,
@@ -134,9 +165,14 @@ impl Gateway {
                 offset += part.size;
                 after_part_number = part.number;
             }
+            if units.is_empty() && self.metadata().level() >= APPEND_LEVEL {
+                units = self
+                    .list_chunk_units(source, manifest_version, size)
+                    .await?;
+            }
             if units.is_empty() {
                 units.push(RewriteUnit {
-                    part: None,
+                    kind: UnitKind::WholeObject,
                     offset,
                     size,
                     manifest_version,
@@ -146,6 +182,61 @@ impl Gateway {
                 return Ok(units);
             }
         }
+    }
+
+    pub(super) async fn list_chunks(
+        &self,
+        source: &SourceVersion,
+        manifest_version: CommandId,
+        offset: u64,
+    ) -> Result<Vec<Chunk>, MetadataError> {
+        let query = queries::Chunks {
+            bucket: source.bucket,
+            key: source.key.clone(),
+            version_command_id: manifest_version,
+            offset,
+        };
+        Ok(self
+            .metadata()
+            .query(self.group_of_source(source), query)
+            .await?
+            .response)
+    }
+
+    /// Returns no units for an object that was never appended to.
+    async fn list_chunk_units(
+        &self,
+        source: &SourceVersion,
+        manifest_version: CommandId,
+        size: u64,
+    ) -> Result<Vec<RewriteUnit>, MetadataError> {
+        // Encryption stages the units as the parts of an upload.
+        let unit_bytes = CHUNK_UNIT_BYTES.max(size.div_ceil(PARTS_MAX.into()));
+        let mut units = Vec::new();
+        let mut run = Vec::new();
+        let mut offset = 0;
+        while offset < size {
+            let chunks = self.list_chunks(source, manifest_version, offset).await?;
+            match chunks.first() {
+                None if offset == 0 => break,
+                Some(first) if first.offset == offset => {}
+                _ => {
+                    return Err(MetadataError::Unavailable(
+                        "the object changed while its chunks were listed".to_owned(),
+                    ));
+                }
+            }
+            for chunk in chunks.into_iter().take_while(|chunk| chunk.offset < size) {
+                offset = chunk.end();
+                run.push(chunk);
+                if offset >= size || offset - run[0].offset >= unit_bytes || run.len() == CHUNKS_MAX
+                {
+                    units.push(RewriteUnit::of_chunks(&run, manifest_version));
+                    run.clear();
+                }
+            }
+        }
+        Ok(units)
     }
 
     /// Opens a range of the version's plaintext. Also returns the data key, if it is encrypted.
@@ -188,9 +279,13 @@ impl Gateway {
         if object.manifest.version != unit.manifest_version {
             return Err(OpError::PreconditionFailed);
         }
-        let checksums = match &unit.part {
-            Some((_, checksums)) => checksums.clone(),
-            None => object.manifest.checksums.clone(),
+        let checksums = match &unit.kind {
+            UnitKind::WholeObject if object.manifest.size != unit.size => {
+                return Err(IndexRejection::ObjectGrew.into());
+            }
+            UnitKind::WholeObject => object.manifest.checksums.clone(),
+            UnitKind::Part(_, checksums) => checksums.clone(),
+            UnitKind::Chunks(chunk) => Vec::from_iter(chunk.crc.clone()),
         };
         let checksum_kinds = checksums.iter().map(|checksum| checksum.kind).collect();
         let mut body = RewriteBody {
@@ -205,6 +300,44 @@ impl Gateway {
             return Err(OpError::ChecksumMismatch("checksum"));
         }
         Ok(data)
+    }
+
+    /// Copies a unit into new stripes, and switches the version to them.
+    pub(super) async fn move_unit(
+        &self,
+        job: Job,
+        source: &SourceVersion,
+        unit: &RewriteUnit,
+    ) -> Result<(), OpError> {
+        let data = self.copy_unit(job, source, unit, None).await?;
+        let bucket = source.bucket;
+        let key = source.key.clone();
+        let command = match &unit.kind {
+            UnitKind::Chunks(chunk) => IndexCommand::ReplaceChunks {
+                bucket,
+                key,
+                copy: MergedChunk {
+                    source_manifest_version: unit.manifest_version,
+                    chunk: chunk.clone(),
+                    extents: data.extents,
+                    stripes: data.stripe_rows,
+                },
+            },
+            _ => IndexCommand::Restripe {
+                bucket,
+                key,
+                version: source.version_ref(),
+                copy: RestripedCopy {
+                    source_manifest_version: unit.manifest_version,
+                    part_number: unit.part_number(),
+                    extents: data.extents,
+                    stripes: data.stripe_rows,
+                },
+            },
+        };
+        self.commit_rewrite(source, source, data.stripe_tickets, &|_| command.clone())
+            .await?;
+        Ok(())
     }
 
     /// Commits a command that refers to the stripes of `tickets`, and returns the command's id.
@@ -230,9 +363,13 @@ impl Gateway {
 }
 
 fn is_nearly_full(status: &ClusterStatus, kind: JobKind) -> bool {
-    // `status` warns of low space at a fifth. Repacking frees more than it writes, so it goes on
-    // for as long as repair does.
-    let free_divisor = if kind == JobKind::Repack { 16 } else { 5 };
+    // `status` warns of low space at a fifth. Repacking and merging free more than they write, so
+    // they go on for as long as repair does.
+    let free_divisor = if matches!(kind, JobKind::Repack | JobKind::Merge) {
+        16
+    } else {
+        5
+    };
     let disks = status.disks.values().flatten();
     let mut used_bytes = 0_u64;
     let mut capacity_bytes = 0_u64;

@@ -91,6 +91,7 @@ impl Gateway {
                 stripe_rows,
                 extents,
                 transports,
+                crcs: Vec::new(),
                 batch: Some(batch),
             },
         ))

@@ -58,6 +58,7 @@ impl Hash for LookupKey {
                 part_position,
                 ..
             } => (bucket, key, range, part_position).hash(state),
+            IndexQuery::SizeChange { bucket, key, size } => (bucket, key, size).hash(state),
             _ => self.group.hash(state),
         }
     }
@@ -67,7 +68,10 @@ impl Hash for LookupKey {
 fn is_single_object_query(query: &IndexQuery) -> bool {
     matches!(
         query,
-        IndexQuery::Object { .. } | IndexQuery::ObjectPart { .. } | IndexQuery::Version { .. }
+        IndexQuery::Object { .. }
+            | IndexQuery::ObjectPart { .. }
+            | IndexQuery::Version { .. }
+            | IndexQuery::SizeChange { .. }
     )
 }
 

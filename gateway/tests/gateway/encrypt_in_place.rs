@@ -522,3 +522,48 @@ async fn resume_key_advances_only_after_all_versions_of_a_key_are_encrypted() {
     assert_eq!(resume_keys, ["a", "a", "b"].map(|key| Some(key.to_owned())));
     assert!(!fixture.snapshot_get_response("/bucket/a").await.1);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn appended_object_is_unchanged_by_merging_and_encryption() {
+    let fixture = EncryptionFixture::start().await;
+    // The large record makes the object two units, which encryption then stages.
+    for (key, first_record_bytes) in [("small", 1), ("large", 64 << 20)] {
+        let path = format!("/bucket/{key}");
+        let mut data = Vec::new();
+        for is_encrypted in [false, true] {
+            for seed in 0..20 {
+                let size = if data.is_empty() {
+                    first_record_bytes
+                } else {
+                    5000
+                };
+                let record = pseudo_random_bytes(seed, size);
+                let mut request = TestRequest::new("PUT", &path, ROOT_CREDENTIALS)
+                    .header("content-length", &size.to_string())
+                    .header("x-amz-write-offset-bytes", &data.len().to_string());
+                if is_encrypted {
+                    request = request.header(SSE_HEADER, "AES256");
+                }
+                data.extend_from_slice(&record);
+                fixture.send_ok(request.body(record)).await;
+            }
+            let (before, _) = fixture.snapshot_get_response(&path).await;
+            let mut merged_count = 0;
+            for group_id in fixture.gateway.metadata().index_groups() {
+                merged_count += fixture
+                    .gateway
+                    .merge_group(group_id, Duration::ZERO)
+                    .await
+                    .unwrap();
+            }
+            assert_eq!(merged_count, 1);
+            let scope = EncryptionScope {
+                single_commit_bytes_max: Some(1),
+                ..EncryptionScope::default()
+            };
+            fixture.encrypt("bucket", &scope).await;
+            assert_eq!(fixture.snapshot_get_response(&path).await, (before, true));
+        }
+        assert!(fixture.get(&path).await.body.unwrap() == data);
+    }
+}

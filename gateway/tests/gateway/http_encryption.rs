@@ -65,7 +65,17 @@ async fn start_server_with_bucket(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn encryption_matches_s3_for_boto3_and_aws_cli() {
-    if !scripts::python_has_modules("awscli, boto3") {
+    run_script_with_keys("s3_encryption.py", "awscli, boto3").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn appends_match_s3_for_boto3_and_opendal() {
+    run_script_with_keys("s3_append.py", "awscli, boto3, opendal").await;
+}
+
+/// Runs a script against a cluster that supports every kind of encryption.
+async fn run_script_with_keys(script_name: &str, python_modules: &str) {
+    if !scripts::python_has_modules(python_modules) {
         return;
     }
     let cluster = Cluster::start(14, 1).await;
@@ -94,7 +104,7 @@ async fn encryption_matches_s3_for_boto3_and_aws_cli() {
     let gateway = cluster.start_gateway_with(config).await;
     let (address, server_task) = spawn_http_server(&gateway).await;
     scripts::run_python_script(
-        "s3_encryption.py",
+        script_name,
         &[&format!("http://{address}"), ALICE.0, ALICE.1],
     )
     .await;

@@ -10,6 +10,7 @@
 //!
 //! All table access runs on blocking threads.
 
+use super::object_changes::ObjectChanges;
 use crate::raft::tables::{APPLIED_KEY, GroupTables, MEMBERSHIP_KEY, read_raft_row};
 use crate::raft_types::{
     Entry, LogId, Replies, SnapshotMeta, SnapshotStream, StorageError, StoredMembership, TypeConfig,
@@ -37,6 +38,7 @@ pub(crate) struct StateMachine {
     applied_index_sender: Arc<watch::Sender<u64>>,
     /// Keeps applied entries for lagging replicas after the log is purged.
     archive: Option<GroupArchive>,
+    pub(crate) object_changes: Arc<ObjectChanges>,
 }
 
 impl StateMachine {
@@ -72,6 +74,7 @@ impl StateMachine {
             incoming_snapshot_path,
             applied_index_sender: Arc::new(applied_index_sender),
             archive: None,
+            object_changes: Arc::default(),
         })
     }
 
@@ -149,7 +152,13 @@ impl StateMachine {
         if let Some(archive) = &self.archive {
             archive.append(&entries);
         }
-        let replies = self.tables.apply_entries(entries)?;
+        let mut notifiers = Vec::new();
+        let replies = self.tables.apply_and_inspect(entries, &mut |changes| {
+            notifiers.extend(self.object_changes.notifiers_for(changes));
+        })?;
+        for notifier in notifiers {
+            notifier.notify_waiters();
+        }
         if let Some(last_index) = last_index {
             self.applied_index_sender.send_replace(last_index);
         }

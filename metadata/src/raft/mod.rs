@@ -12,6 +12,7 @@ mod election;
 mod group;
 mod machine;
 mod network;
+mod object_changes;
 mod proposer;
 mod reader;
 mod reply;

@@ -200,6 +200,7 @@ fn adds_rows(command: &IndexCommand) -> bool {
             | IndexCommand::Repack { .. }
             | IndexCommand::Restripe { .. }
             | IndexCommand::Encrypt { .. }
+            | IndexCommand::Append { .. }
     )
 }
 

@@ -89,6 +89,15 @@ impl GroupTables {
         }
     }
     pub(crate) fn apply_entries(&self, entries: Vec<Entry>) -> Result<Vec<Replies>, TableError> {
+        self.apply_and_inspect(entries, &mut |_| {})
+    }
+
+    /// Like `apply_entries`, and shows `inspect` the changes before they become visible.
+    pub(super) fn apply_and_inspect(
+        &self,
+        entries: Vec<Entry>,
+        inspect: &mut dyn FnMut(&Changes),
+    ) -> Result<Vec<Replies>, TableError> {
         let mut replies = Vec::with_capacity(entries.len());
         let mut last_log_id = None;
         let mut entries = entries.into_iter().peekable();
@@ -103,6 +112,7 @@ impl GroupTables {
                 Ok(overlay.into_changes())
             })?;
             let last_index = last_log_id.map_or(first_index, |log_id| log_id.index);
+            inspect(&changes);
             self.commit_entries(&(first_index..=last_index), changes)?;
         }
         Ok(replies)

@@ -91,6 +91,14 @@ pub(super) mod tag {
     pub(in crate::state) const REPLICATION: u8 = 29;
     /// Group 1: bucket → `ImportProgress`.
     pub(in crate::state) const IMPORT_PROGRESS: u8 = 30;
+    /// Groups 1..n: manifest version, end offset → `ChunkRow` of an appended object.
+    pub(in crate::state) const CHUNK: u8 = 80;
+    /// Groups 1..n: manifest version → `AppendState`.
+    pub(in crate::state) const APPEND_STATE: u8 = 81;
+    /// Groups 1..n: manifest version → bucket and key. The queue of objects to merge.
+    pub(in crate::state) const UNMERGED: u8 = 82;
+    /// Groups 1..n: manifest version → the offset below which a replaced object's chunks are freed.
+    pub(in crate::state) const CHUNKS_FREED_BELOW: u8 = 83;
 
     /// Group 0: the `ClusterIdentity`.
     pub(in crate::state) const CLUSTER_IDENTITY: u8 = 32;
@@ -353,9 +361,19 @@ pub(super) fn parse_command_id(key: &[u8]) -> Option<CommandId> {
     })
 }
 
+pub(super) fn state_of_version(tag: u8, manifest_version: CommandId) -> Vec<u8> {
+    tagged_key(tag, &encode_command_id(manifest_version))
+}
+
+pub(super) fn chunk(manifest_version: CommandId, end_offset: u64) -> Vec<u8> {
+    let mut row_key = state_of_version(tag::CHUNK, manifest_version);
+    row_key.extend(end_offset.to_be_bytes());
+    row_key
+}
+
 /// The prefix of all [`pin`] keys of a version.
 pub(super) fn pins_prefix(manifest_version: CommandId) -> Vec<u8> {
-    tagged_key(tag::PIN, &encode_command_id(manifest_version))
+    state_of_version(tag::PIN, manifest_version)
 }
 
 pub(super) fn pin(manifest_version: CommandId, pin_id: CommandId) -> Vec<u8> {

@@ -200,7 +200,8 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
                 if *stop_rx.borrow() {
                     return;
                 }
-                tokio::time::sleep(std::time::Duration::from_millis(30)).await;
+                // A snapshot needs a moment without changes, which is longer on a loaded machine.
+                tokio::time::sleep(std::time::Duration::from_millis(30 + 2 * number)).await;
             }
         }
     });

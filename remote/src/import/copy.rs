@@ -164,7 +164,8 @@ impl SourceObject<'_> {
     /// CopyObject, although the new object has no parts.
     async fn can_read_parts(&self, part_count: u32) -> Result<bool, RemoteError> {
         if part_count == 1 || part_count > PARTS_MAX {
-            return Ok(part_count == 1);
+            // An object that was appended to counts as one part, of any size.
+            return Ok(part_count == 1 && self.version.size <= PUT_BYTES_MAX);
         }
         let request = self
             .conditional_request(Method::HEAD)

@@ -49,6 +49,7 @@ impl ImportPrerequisite {
                 Precondition::Absent => Some(Self::AbsentAtSource),
                 _ => Some(Self::ImportedVersion(None)),
             },
+            IndexCommand::Append { .. } => Some(Self::ImportedVersion(None)),
             IndexCommand::ChangeAttributes {
                 version, change, ..
             } => match change {

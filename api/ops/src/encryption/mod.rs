@@ -26,16 +26,19 @@ use crate::attributes;
 use crate::rejection::Rejection;
 use crate::requester::AccessRequest;
 use crate::transfer::{
-    AccessError, Authorize, ObjectSource, OpenObject, PutResult, WriteDestination, WriteError,
+    AccessError, Authorize, AuthorizedBucket, ObjectSource, OpenObject, PutResult,
+    WriteDestination, WriteError,
 };
-use crate::{Backend, OpError};
+use crate::{Backend, GroupSelector, OpError};
 use bucket_default::DefaultEncryptionRule;
 use permission::KeyAuthorization;
 use sealed::{EncryptionGuard, SourceWithDataKey};
 use tenfour_encryption::DataKey;
 use tenfour_kms::{CustomerKey, EncryptionRequest, KeyError};
+use tenfour_metadata_client::api::index::AppendRejection;
+use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
 use tenfour_types::level::OBJECT_VERSIONING_LEVEL;
-use tenfour_types::{BucketName, Encryption, EncryptionKind, Headers};
+use tenfour_types::{BucketName, Encryption, EncryptionKind, Headers, ObjectKey};
 
 /// A gateway's encryption options.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -87,6 +90,59 @@ impl WriteEncryption {
             write_encryption.key_authorization = Some(key_authorization);
         }
         Ok(write_encryption)
+    }
+
+    /// Like `new`, but continues with the data key of the object, if it exists and is encrypted.
+    /// The commit checks again that this is the object's key.
+    pub async fn for_append(
+        backend: &dyn Backend,
+        access_request: &AccessRequest,
+        key: &ObjectKey,
+        encryption_request: Option<EncryptionRequest>,
+    ) -> Result<Self, OpError> {
+        let for_new_object = Self::new(backend, access_request, encryption_request).await?;
+        let Some(requested) = for_new_object.encryption_params() else {
+            return Ok(for_new_object);
+        };
+        let build_query = |bucket: &AuthorizedBucket| IndexQuery::Object {
+            bucket: bucket.id,
+            key: key.clone(),
+            range: None,
+        };
+        let response = backend
+            .query(access_request, GroupSelector::ForKey(key), &build_query)
+            .await?;
+        let IndexResponse::Object(Some(object)) = response else {
+            return Ok(for_new_object);
+        };
+        let mismatch = || OpError::Write(AppendRejection::EncryptionMismatch.into());
+        let stored = object.attributes.encryption.filter(|stored| {
+            stored.kind == requested.kind
+                && (stored.kind != EncryptionKind::Kms || stored.key_id == requested.key_id)
+                && (requested.context.is_none() || stored.context == requested.context)
+        });
+        let stored = *stored.ok_or_else(mismatch)?;
+        let key_authorization = KeyAuthorization::authorize(
+            backend,
+            access_request,
+            &stored,
+            permission::MULTIPART_ACTIONS,
+        )
+        .await?;
+        let customer_key = for_new_object.customer_key.as_ref();
+        let data_key = match backend
+            .keys()
+            .unwrap_data_key(&backend.config(), &stored, customer_key)
+            .await
+        {
+            Err(KeyError::WrongCustomerKey) => return Err(mismatch()),
+            result => result?,
+        };
+        Ok(Self {
+            data_key_and_params: Some((data_key, stored)),
+            key_authorization: Some(key_authorization),
+            ..for_new_object
+        })
     }
 
     /// Prepares the encryption of an object that the gateway writes on its own behalf, such as an

@@ -5,7 +5,7 @@ pub mod conditions;
 use super::active::ConnectionUser;
 use super::headers::{joined_header_values, reject_unsupported};
 use super::subresource::reject_unknown_subresource;
-use super::{host, normalize};
+use super::{host, normalize, unsupported};
 use crate::errors::{self, to_s3_error};
 use crate::query::Query;
 use s3s::access::{S3Access, S3AccessContext};
@@ -101,6 +101,8 @@ impl S3Access for AccessCheck {
         let original_headers = normalize::cloned_canonical_headers(context.extensions_mut());
         let operation_name = context.s3_op().name();
         reject_unsupported(context.headers()).map_err(to_s3_error)?;
+        unsupported::check_append_headers(operation_name, context.method(), context.headers())
+            .map_err(to_s3_error)?;
         host::reject_misparsed_list_objects(operation_name, context.headers(), context.uri())
             .map_err(to_s3_error)?;
         reject_unknown_subresource(operation_name, context.uri().query()).map_err(to_s3_error)?;

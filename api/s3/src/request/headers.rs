@@ -1,7 +1,7 @@
 //! Extracts the request headers that are stored with an object, and re-exports the check for
 //! unsupported headers.
 
-pub use super::unsupported::check_headers as reject_unsupported;
+pub use super::unsupported::{check_append_headers, check_headers as reject_unsupported};
 use crate::errors::{self, Rejection};
 use hyper::HeaderMap;
 use hyper::header::HeaderName;
@@ -247,7 +247,6 @@ mod tests {
             );
         };
         assert_code("x-amz-website-redirect-location", "/", "NotImplemented");
-        assert_code("x-amz-write-offset-bytes", "1", "NotImplemented");
         assert_eq!(error_code("x-amz-acl", "public-read"), None);
     }
 }

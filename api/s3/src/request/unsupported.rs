@@ -11,6 +11,7 @@ use tenfour_ops::attributes::{LEGAL_HOLD_HEADER, LOCK_MODE_HEADER, RETAIN_UNTIL_
 use tenfour_ops::encryption::request_headers::{
     BUCKET_KEY_HEADER, ENCRYPTION_CONTEXT_HEADER, KMS_KEY_ID_HEADER, SSE_C_HEADERS,
 };
+use tenfour_types::append::{OFFSET_HEADER, WAIT_HEADER, WRITER_HEADER};
 
 /// An unsupported feature. The fields are:
 ///
@@ -21,7 +22,7 @@ type UnsupportedFeature = (&'static str, Option<&'static str>, &'static str);
 
 const EVENT_HOLD_DESCRIPTION: &str = "An Object Lock event hold";
 
-const UNSUPPORTED_HEADERS: [UnsupportedFeature; 5] = [
+const UNSUPPORTED_HEADERS: [UnsupportedFeature; 4] = [
     (
         "x-amz-bucket-namespace",
         Some("global"),
@@ -38,7 +39,6 @@ const UNSUPPORTED_HEADERS: [UnsupportedFeature; 5] = [
         None,
         "Website redirection",
     ),
-    ("x-amz-write-offset-bytes", None, "Appending to objects"),
 ];
 
 const UNSUPPORTED_ELEMENTS: [UnsupportedFeature; 3] = [
@@ -102,6 +102,29 @@ pub fn check_headers(headers: &HeaderMap) -> Result<(), Rejection> {
             result?;
         } else if is_unknown_protection_header(name) || is_other_vendor_copy_source(name) {
             return Err(not_implemented(&format!("The header {name}")));
+        }
+    }
+    Ok(())
+}
+
+/// Rejects the headers of appends and waiting reads where they have no effect. A copy, for example,
+/// would replace the object that it was meant to extend.
+pub fn check_append_headers(
+    operation_name: &str,
+    method: &Method,
+    headers: &HeaderMap,
+) -> Result<(), Rejection> {
+    let is_put = operation_name == "PutObject" && method == Method::PUT;
+    let is_read = matches!(operation_name, "GetObject" | "HeadObject");
+    for (name, is_supported) in [
+        (OFFSET_HEADER, is_put),
+        (WRITER_HEADER, is_put),
+        (WAIT_HEADER, is_read),
+    ] {
+        if !is_supported && headers.contains_key(name) {
+            return Err(not_implemented(&format!(
+                "The header {name} in {operation_name}"
+            )));
         }
     }
     Ok(())

@@ -11,7 +11,9 @@ use crate::errors::{self, Rejection, to_s3_error};
 use crate::request::form::{self, FormFields, FormUpload, PendingFormUpload};
 use crate::request::form_policy;
 use crate::request::form_signature::required_field;
-use crate::request::headers::{extract_stored_headers, joined_header_values, reject_unsupported};
+use crate::request::headers::{
+    check_append_headers, extract_stored_headers, joined_header_values, reject_unsupported,
+};
 use crate::request::hoisted::parse_header;
 use crate::request::normalize::canonicalize_headers;
 use crate::request::normalize::xml::normalize;
@@ -243,5 +245,6 @@ fn form_fields_to_headers(fields: &FormFields) -> Result<HeaderMap, Rejection> {
     }
     let headers = canonicalize_headers(&headers).unwrap_or(headers);
     reject_unsupported(&headers).and_then(|()| reject_unsupported(&ignored_field_headers))?;
+    check_append_headers("PostObject", &hyper::Method::POST, &ignored_field_headers)?;
     Ok(headers)
 }

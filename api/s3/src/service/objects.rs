@@ -10,7 +10,7 @@ use crate::body::expected::{ExpectedDigests, reject_transient_checksums};
 use crate::errors::{self, Rejection, to_s3_error};
 use crate::query::percent_encode;
 use crate::request::auth::parse_bucket_name;
-use crate::request::headers::extract_stored_headers;
+use crate::request::headers::{extract_stored_headers, joined_header_values};
 use crate::request::normalize::canonical_headers;
 use crate::response::headers;
 use crate::response::xml::echo_if_valid_xml;
@@ -24,6 +24,7 @@ use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_metadata_client::api::Precondition;
 use tenfour_metadata_client::api::index::DeleteConditions;
 use tenfour_metadata_client::api::index::replication::ReplicationStatus;
+use tenfour_ops::append::AppendRequest;
 use tenfour_ops::copy::{CopySourceSpec, CopyTarget, with_source_tags};
 use tenfour_ops::delete::{self, DeleteOutcome, DeleteRequest};
 use tenfour_ops::encryption::request_headers::SOURCE_SSE_C_HEADERS;
@@ -31,6 +32,7 @@ use tenfour_ops::encryption::{WriteEncryption, bucket_default};
 use tenfour_ops::requester::AccessRequest;
 use tenfour_ops::transfer::{AccessError, Authorize as _, ReadRange, WriteDestination};
 use tenfour_ops::{OpError, actions, attributes, condition_keys, reading, retention};
+use tenfour_types::append::{OFFSET_HEADER, WRITER_HEADER};
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{Attributes, Manifest};
 
@@ -57,10 +59,16 @@ impl Operations {
         .await?;
         let requested_encryption =
             self.parse_requested_encryption(&request.extensions, canonical_headers(&request))?;
-        let write_encryption =
-            WriteEncryption::new(&*self.backend, &access_request, requested_encryption)
+        let key = translate::parse_key(&request.input.key).map_err(to_s3_error)?;
+        let append_request =
+            parse_append_request(canonical_headers(&request)).map_err(to_s3_error)?;
+        let write_encryption = if append_request.is_some() {
+            WriteEncryption::for_append(&*self.backend, &access_request, &key, requested_encryption)
                 .await
-                .map_err(to_s3_error)?;
+        } else {
+            WriteEncryption::new(&*self.backend, &access_request, requested_encryption).await
+        }
+        .map_err(to_s3_error)?;
         write_encryption.add_to_headers(&mut object_headers);
         if let Some(replica_identity) = self
             .checked_replica_identity(&request.extensions, &access_request, &request.input.key)
@@ -68,7 +76,6 @@ impl Operations {
         {
             replica_identity.add_to_headers(&mut object_headers);
         }
-        let key = translate::parse_key(&request.input.key).map_err(to_s3_error)?;
         let precondition = parse_put_precondition(&request.input)?;
         let write_access_request = reading::with_precondition_permission(
             &*self.backend,
@@ -78,10 +85,18 @@ impl Operations {
         )
         .await
         .map_err(to_s3_error)?;
-        let destination = WriteDestination::Object {
-            key,
-            headers: object_headers,
-            precondition,
+        let destination = match append_request {
+            Some(request) => WriteDestination::Append {
+                key: key.clone(),
+                headers: object_headers,
+                precondition,
+                request,
+            },
+            None => WriteDestination::Object {
+                key: key.clone(),
+                headers: object_headers,
+                precondition,
+            },
         };
         let default_checksum_kinds = if has_checksum_header(&request.headers) {
             &[][..]
@@ -97,12 +112,20 @@ impl Operations {
             )
             .await?;
         response_headers.extend(to_header_map(write_encryption.response_headers()));
-        self.add_expiration_header_for_put(
-            &mut response_headers,
-            &write_access_request,
-            &request,
-            put_result.modified_ms,
-        );
+        if append_request.is_some() {
+            // Lifecycle rules go by the whole object's size and tags.
+            response_headers.extend(
+                self.look_up_expiration_headers(&write_access_request, &key)
+                    .await,
+            );
+        } else {
+            self.add_expiration_header_for_put(
+                &mut response_headers,
+                &write_access_request,
+                &request,
+                put_result.modified_ms,
+            );
+        }
         let checksum_fields = ChecksumFields::new(&put_result.summary.checksums);
         let output = PutObjectOutput {
             e_tag: Some(etag_to_dto(put_result.summary.etag)),
@@ -113,6 +136,7 @@ impl Operations {
             checksum_sha256: checksum_fields.sha256,
             checksum_type: checksum_fields.checksum_type,
             version_id: put_result.version_id.map(|id| id.to_string()),
+            size: append_request.map(|_| put_result.size.cast_signed()),
             ..PutObjectOutput::default()
         };
         Ok(S3Response::with_headers(output, response_headers))
@@ -514,6 +538,16 @@ fn parse_put_precondition(input: &PutObjectInput) -> S3Result<Precondition> {
 /// Returns whether the request's headers select a checksum algorithm.
 pub(super) fn has_checksum_header(headers: &HeaderMap) -> bool {
     ExpectedDigests::from_headers(headers).is_ok_and(|digests| digests.kind().is_some())
+}
+
+fn parse_append_request(headers: &HeaderMap) -> Result<Option<AppendRequest>, Rejection> {
+    let offset = joined_header_values(headers, OFFSET_HEADER);
+    let writer = joined_header_values(headers, WRITER_HEADER);
+    let checksum_kind = match offset {
+        Some(_) => ExpectedDigests::from_headers(headers)?.kind(),
+        None => None,
+    };
+    AppendRequest::parse(offset.as_deref(), writer.as_deref(), checksum_kind)
 }
 
 fn parse_delete_request(

@@ -229,7 +229,9 @@ impl Operations {
         default_checksum_kinds: &[ChecksumKind],
     ) -> S3Result<(PutResult, HeaderMap)> {
         check_empty_payload(request)?;
-        if let WriteDestination::Object { headers, .. } = &mut destination {
+        if let WriteDestination::Object { headers, .. } | WriteDestination::Append { headers, .. } =
+            &mut destination
+        {
             // The descriptor grants access to the client's memory, so it must not be stored where
             // readers of the object can see it.
             headers.0.retain(|(name, _)| name != DELL_DESCRIPTOR_HEADER);

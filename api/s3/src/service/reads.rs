@@ -17,14 +17,16 @@ use s3s::dto::{
     GetObjectInput, GetObjectOutput, HeadObjectInput, HeadObjectOutput, Range, StreamingBlob,
 };
 use s3s::{Body, S3Error, S3ErrorCode, S3Request, S3Response, S3Result};
+use std::time::Duration;
 use tenfour_kms::CustomerKey;
 use tenfour_ops::conditions::ReadConditions;
 use tenfour_ops::lifecycle::LifecycleObject;
 use tenfour_ops::reading::{ObjectMetadata, ReadOutcome, ReadRequest};
 use tenfour_ops::requester::{AccessRequest, Requester};
 use tenfour_ops::transfer::{BodyStream, OpenObject, ReadError, ReadRange};
-use tenfour_ops::{checksum, reading};
+use tenfour_ops::{append, checksum, reading};
 use tenfour_types::ObjectKey;
+use tenfour_types::append::{WAIT_HEADER, WAIT_MS_MAX};
 
 /// Pairs of a response header and the query parameter that overrides it.
 const OVERRIDABLE_HEADERS: [(&str, &str); 6] = [
@@ -70,6 +72,35 @@ fn object_or_not_modified(outcome: ReadOutcome) -> S3Result<(ReadRange, OpenObje
 }
 
 impl Operations {
+    /// Waits for bytes at the start of the range, if the request has [`WAIT_HEADER`].
+    async fn wait_if_requested(
+        &self,
+        headers: &HeaderMap,
+        access_request: &AccessRequest,
+        key: &ObjectKey,
+        read_request: &ReadRequest,
+    ) -> S3Result<()> {
+        let Some(value) = headers.get(WAIT_HEADER) else {
+            return Ok(());
+        };
+        let wait_ms = value.to_str().ok().and_then(|text| text.parse().ok());
+        let (Some(wait_ms @ ..=WAIT_MS_MAX), ReadRange::From(offset, _), None) =
+            (wait_ms, read_request.range, read_request.version)
+        else {
+            let message = format!(
+                "{WAIT_HEADER} must be between 0 and {WAIT_MS_MAX}. It requires a Range header with a \
+                 start offset, and no version id."
+            );
+            return Err(to_s3_error(errors::rejection(
+                S3ErrorCode::InvalidArgument,
+                message,
+            )));
+        };
+        let timeout = Duration::from_millis(wait_ms);
+        let wait = append::wait_for_growth(&*self.backend, access_request, key, offset, timeout);
+        Box::pin(wait).await.map_err(to_s3_error)
+    }
+
     pub(super) async fn on_get_object(
         &self,
         request: S3Request<GetObjectInput>,
@@ -96,6 +127,8 @@ impl Operations {
             customer_key,
         )?;
         let requested_transport = requested_body_transport(canonical_headers(&request))?;
+        self.wait_if_requested(&request.headers, &access_request, &key, &read_request)
+            .await?;
         let (requested_range, object) = object_or_not_modified(
             read_request
                 .get(&*self.backend, &access_request, &key)
@@ -210,6 +243,8 @@ impl Operations {
             wants_checksums: input.checksum_mode.is_some(),
             ..read_request
         };
+        self.wait_if_requested(&request.headers, &access_request, &key, &read_request)
+            .await?;
         let (requested_range, object) = object_or_not_modified(
             read_request
                 .head(&*self.backend, &access_request, &key)

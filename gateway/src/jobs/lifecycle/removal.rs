@@ -153,6 +153,8 @@ impl ExpiredItem {
             conditions: DeleteConditions {
                 precondition,
                 tags,
+                // An append keeps the command id, but makes the object new again.
+                size: (!is_unconditional).then_some(entry.size),
                 ..conditions
             },
             marker_params: delete_marker_params,

@@ -231,6 +231,11 @@ impl Model {
         let checksums = body_summary.checksums.clone();
         let size = bytes.len() as u64;
         match destination {
+            WriteDestination::Append { .. } => {
+                return Err(WriteError::InsufficientFeatureLevel(
+                    "the model has no appends".to_owned(),
+                ));
+            }
             WriteDestination::Object {
                 key,
                 headers,
@@ -288,6 +293,7 @@ impl Model {
             command_id,
             version_id: None,
             summary: body_summary,
+            size,
             modified_ms,
             transports: TransportSet::default(),
         })

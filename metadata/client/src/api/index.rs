@@ -5,6 +5,8 @@
 //! twice. To *release* data is to drop the references to its stripes, so that its shards can be
 //! deleted. `docs/ARCHITECTURE.md` defines the other terms.
 
+mod append;
+mod crc;
 mod import;
 mod lifecycle;
 mod rejection;
@@ -15,6 +17,10 @@ mod restripe;
 mod usage;
 mod versions;
 
+pub use append::{
+    Append, AppendRejection, CHUNKS_MAX, Chunk, MergedChunk, UnmergedObject, UnmergedPage,
+};
+pub use crc::concat_crcs;
 pub use import::{
     IMPORT_DOCUMENT, IMPORT_PROGRESS_GROUP, ImportProgress, ImportScan, ImportState,
     KeyImportState, TOMBSTONES_DOCUMENT,
@@ -340,6 +346,22 @@ pub enum IndexCommand {
         /// The upload's parts. The command is rejected if one of them has been replaced.
         parts: Vec<PartRef>,
     },
+    /// Adds bytes to the end of an object, or creates it at offset 0.
+    Append {
+        bucket: BucketId,
+        key: ObjectKey,
+        append: Box<Append>,
+    },
+    /// Replaces adjacent chunks of an appended object with one copy, and changes nothing else.
+    /// Rejected with `PreconditionFailed` unless both ends of the copy are still ends of chunks.
+    ReplaceChunks {
+        bucket: BucketId,
+        key: ObjectKey,
+        copy: MergedChunk,
+    },
+    /// Records that the object has been merged as it was listed, with the new `merged_below`. It
+    /// leaves the queue unless it has grown since.
+    RecordMerge(UnmergedObject),
 }
 
 /// An encrypted copy of a version's data. Its shards are durable, but no metadata refers to them
@@ -526,6 +548,8 @@ pub enum IndexSuccess {
     Scanned {
         is_finished: bool,
     },
+    /// For `Append`: the object's ETag after the append.
+    Appended(ETag),
 }
 
 /// One part of an upload.
@@ -708,6 +732,23 @@ pub enum IndexQuery {
     },
     /// The progress of a bucket's import.
     ImportProgress { bucket: BucketId },
+    /// An appended object's chunks, from the one that holds the byte at `offset`. Other objects have
+    /// none.
+    Chunks {
+        bucket: BucketId,
+        key: ObjectKey,
+        version_command_id: CommandId,
+        offset: u64,
+    },
+    /// One page of the objects that have been appended to since they were last merged.
+    Unmerged { start: Option<CommandId> },
+    /// An object's size, or 0 if it does not exist. While that equals `size`, the leader delays its
+    /// response for a fraction of a second. Not linearizable.
+    SizeChange {
+        bucket: BucketId,
+        key: ObjectKey,
+        size: u64,
+    },
 }
 
 /// Selects stripe rows through the secondary index, without a full scan.

@@ -124,4 +124,6 @@ queries! { IndexQuery, IndexResponse;
     ReplicationBacklogs { after: Option<BucketId> } -> Vec<BucketBacklog>: ReplicationBacklogs(page) => page;
     ReplicationTasks { bucket: BucketId, state: TaskState, after: Option<Vec<u8>> } -> TaskPage: ReplicationTasks(page) => page;
     ImportProgress { bucket: BucketId } -> Option<Box<index::ImportProgress>>: ImportProgress(progress) => progress;
+    Chunks { bucket: BucketId, key: ObjectKey, version_command_id: CommandId, offset: u64 } -> Vec<index::Chunk>: Chunks(chunks) => chunks;
+    Unmerged { start: Option<CommandId> } -> index::UnmergedPage: Unmerged(page) => page;
 }

@@ -18,7 +18,7 @@
 //! stripe's overrides also go to all of those groups.
 
 use crate::api::index::replication::QueueChange;
-use crate::api::index::{ListVersionsRequest, StripeState, VersionedIndexResponse};
+use crate::api::index::{ListVersionsRequest, StripeState, UnmergedObject, VersionedIndexResponse};
 use crate::api::queries::IndexRead;
 use crate::api::{
     Config, Envelope, IndexCommand, IndexQuery, IndexRejection, IndexReply, IndexResponse,
@@ -43,6 +43,8 @@ fn query_key(query: &IndexQuery) -> Option<(BucketId, &ObjectKey)> {
         | IndexQuery::ObjectPart { bucket, key, .. }
         | IndexQuery::Version { bucket, key, .. }
         | IndexQuery::VersionSegments { bucket, key, .. }
+        | IndexQuery::Chunks { bucket, key, .. }
+        | IndexQuery::SizeChange { bucket, key, .. }
         | IndexQuery::ObjectParts { bucket, key, .. } => Some((*bucket, key)),
         _ => None,
     }
@@ -94,6 +96,9 @@ fn command_key(command: &IndexCommand) -> Option<(BucketId, &ObjectKey)> {
         | IndexCommand::AddImportTombstone { bucket, key, .. }
         | IndexCommand::PinVersion { bucket, key, .. }
         | IndexCommand::UnpinVersion { bucket, key, .. }
+        | IndexCommand::Append { bucket, key, .. }
+        | IndexCommand::ReplaceChunks { bucket, key, .. }
+        | IndexCommand::RecordMerge(UnmergedObject { bucket, key, .. })
         | IndexCommand::Repack { bucket, key, .. } => Some((*bucket, key)),
         _ => None,
     }

@@ -10,6 +10,7 @@ pub enum JobKind {
     Backup,
     Lifecycle,
     Repack,
+    Merge,
     Restripe,
     Encrypt,
     Import,
@@ -27,13 +28,14 @@ pub enum JobUnit {
 }
 
 impl JobKind {
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 13] = [
         Self::Repair,
         Self::Scrub,
         Self::Collect,
         Self::Backup,
         Self::Lifecycle,
         Self::Repack,
+        Self::Merge,
         Self::Restripe,
         Self::Encrypt,
         Self::Import,
@@ -50,6 +52,7 @@ impl JobKind {
             Self::Backup => "backup",
             Self::Lifecycle => "lifecycle",
             Self::Repack => "repack",
+            Self::Merge => "merge",
             Self::Restripe => "restripe",
             Self::Encrypt => "encrypt",
             Self::Import => "import",
@@ -78,6 +81,7 @@ impl JobKind {
             Self::Backup => "the metadata is not backed up, and deleted objects keep their space",
             Self::Lifecycle => "objects do not expire",
             Self::Repack => "small objects are not combined into full stripes",
+            Self::Merge => "small appends are not combined into full stripes",
             Self::Restripe => "stripes keep their shape",
             Self::Encrypt => "`tenfour admin encrypt` waits",
             Self::Import => "imports copy only the objects that clients request",

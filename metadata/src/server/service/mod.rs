@@ -7,6 +7,7 @@
 
 mod error;
 pub(super) mod export;
+mod growth;
 pub(super) mod joining;
 mod members;
 pub(super) mod peers;
@@ -53,6 +54,8 @@ const UNAUTHENTICATED_CONNECTIONS_MAX: usize = 256;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of request tasks per connection. Further requests fail as busy.
 const TASKS_PER_CONNECTION_MAX: usize = 1024;
+/// Maximum number of `SizeChange` queries that are held per connection. Further ones fail as busy.
+const HELD_QUERIES_MAX: usize = 8192;
 /// Long-poll timeout: a watch request gets a response after this long even if nothing has changed.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a command waits for its fence to complete. A fence is a change to group 0 (the cluster
@@ -154,6 +157,7 @@ async fn serve_connection(
         peer_max_feature_level,
         outbox: Arc::clone(&outbox),
         tasks,
+        held_queries: JoinSet::new(),
     };
     let result = connection.serve_requests(frame_reader).await;
     outbox.close();
@@ -187,6 +191,7 @@ struct InboundConnection {
     peer_max_feature_level: Level,
     outbox: Arc<Outbox>,
     tasks: JoinSet<()>,
+    held_queries: JoinSet<()>,
 }
 
 impl InboundConnection {
@@ -241,6 +246,18 @@ impl InboundConnection {
                 );
             }
             FrameKind::Query if group_id > 0 => match frame.decode::<IndexQuery>() {
+                Some(IndexQuery::SizeChange { bucket, key, size })
+                    if self.core.is_leader(group_id) && raft_group.has_quorum() =>
+                {
+                    while self.held_queries.try_join_next().is_some() {}
+                    let request = InboundRequest::new(&self.core, &self.outbox, frame);
+                    if self.held_queries.len() >= HELD_QUERIES_MAX {
+                        return request.respond_with_error(&RequestError::Busy);
+                    }
+                    let state_machine = raft_group.state_machine.clone();
+                    self.held_queries
+                        .spawn(growth::respond_when_changed(request, state_machine, bucket, key, size));
+                }
                 Some(query) => self.submit_read(&frame, ReadQuery::Index(query)),
                 None => self.reject(request_id, group_id, "the metadata replica failed to decode the query"),
             },

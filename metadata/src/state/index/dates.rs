@@ -58,6 +58,7 @@ pub(in crate::state) fn clamp_timestamps(
             deleted_ms: timestamp_ms,
             ..
         } => *timestamp_ms = cluster_time_ms,
+        IndexCommand::Append { append, .. } => append.manifest.modified_ms = cluster_time_ms,
         _ => {}
     }
     Cow::Owned(command)
@@ -81,6 +82,7 @@ fn timestamp_ms_of(command: &IndexCommand) -> Option<u64> {
             deleted_ms: timestamp_ms,
             ..
         } => Some(*timestamp_ms),
+        IndexCommand::Append { append, .. } => Some(append.manifest.modified_ms),
         _ => None,
     }
 }

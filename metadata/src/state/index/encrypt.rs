@@ -10,7 +10,7 @@
 
 use super::query::load_part_row;
 use super::versions::{self, FoundVersion};
-use super::{ObjectGroupTxn, check_bucket_and_key, malformed, multipart, reject, stripes};
+use super::{ObjectGroupTxn, check_bucket_and_key, chunks, malformed, multipart, reject, stripes};
 use crate::state::keys;
 use crate::state::rows::{self, LeaseRow};
 use crate::table::{Space, TableError};
@@ -45,14 +45,24 @@ pub(super) fn switch_to_encrypted_copy(
         is_current,
     } = source_version;
     // Everything that can be rejected is checked before the first change.
+    let is_chunked = chunks::is_chunked(&old_row.manifest);
+    let copied_bytes = match staged_parts {
+        Some((_, parts)) => parts
+            .iter()
+            .map(|part| part.bytes)
+            .fold(0, u64::saturating_add),
+        None => encrypted_copy
+            .extents
+            .iter()
+            .map(|extent| u64::from(extent.bytes))
+            .sum(),
+    };
+    if is_chunked && copied_bytes != old_row.manifest.size {
+        return Ok(Err(IndexRejection::ObjectGrew));
+    }
     let mut validated_stripes = None;
     let extents_by_part = match (&old_row.manifest.body, staged_parts) {
-        (Body::Parts { parts, .. }, Some((upload, staged_parts)))
-            if parts
-                .iter()
-                .map(number_and_size)
-                .eq(staged_parts.iter().map(number_and_size)) =>
-        {
+        (body, Some((upload, staged_parts))) if is_chunked || has_parts(body, staged_parts) => {
             reject!(multipart::take_parts(
                 txn,
                 bucket_and_key,
@@ -87,6 +97,12 @@ pub(super) fn switch_to_encrypted_copy(
     new_row.attributes.encryption = Some(Box::new(encrypted_copy.encryption.clone()));
     new_row.manifest.version = command_id;
     match &mut new_row.manifest.body {
+        Body::Extents(_) if staged_parts.is_some() => {
+            let mut offset = 0;
+            for extents in extents_by_part {
+                offset = chunks::put(txn.table, command_id, offset, extents, None)?.end();
+            }
+        }
         Body::Extents(extents) => extents.clone_from(&encrypted_copy.extents),
         // The old part rows are deleted with the old manifest, so store the new part rows under a
         // new upload id.
@@ -114,8 +130,15 @@ pub(super) fn switch_to_encrypted_copy(
     Ok(Ok(IndexSuccess::Done))
 }
 
-fn number_and_size(part: &PartRef) -> (u32, u64) {
-    (part.number, part.bytes)
+fn has_parts(body: &Body, expected_parts: &[PartRef]) -> bool {
+    let Body::Parts { parts, .. } = body else {
+        return false;
+    };
+    let number_and_size = |part: &PartRef| (part.number, part.bytes);
+    parts
+        .iter()
+        .map(number_and_size)
+        .eq(expected_parts.iter().map(number_and_size))
 }
 
 fn group_extents_by_part(

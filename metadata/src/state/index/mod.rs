@@ -32,6 +32,8 @@
 //! - An event acknowledgement removes the notification events below a given sequence number.
 //! - A change to a replication task names the revision or attempt that it applies to.
 
+mod append;
+mod chunks;
 mod conditions;
 pub(super) mod dates;
 mod encrypt;
@@ -42,6 +44,7 @@ mod insertion;
 mod lifecycle;
 mod list;
 mod list_versions;
+mod merge;
 mod multipart;
 mod object;
 mod outcome;
@@ -259,6 +262,11 @@ pub fn apply_object_group_command(
 /// Returns the sequence number of the last fence that this group has committed.
 pub fn load_last_fence_number(table: &dyn Table) -> Result<u64, TableError> {
     Ok(GroupHead::load(table)?.last_fence_number)
+}
+
+/// Returns the key of a current object's row in `Space::Objects`.
+pub fn object_row_key(bucket: BucketId, key: &ObjectKey) -> Vec<u8> {
+    keys::object(bucket, key.as_str())
 }
 
 /// Working state of an object metadata group while it applies one command to its tables.
@@ -568,6 +576,15 @@ fn apply_client_command(
                 ),
             }
         }
+        IndexCommand::Append {
+            bucket,
+            key,
+            append,
+        } => append::append(txn, command_id, lease_row, (*bucket, key), append),
+        IndexCommand::ReplaceChunks { bucket, key, copy } => {
+            merge::replace_chunks(txn, command_id, lease_row, (*bucket, key), copy)
+        }
+        IndexCommand::RecordMerge(object) => merge::record_merge(txn, object),
         IndexCommand::AddImportTombstone {
             bucket,
             key,

@@ -225,7 +225,6 @@ pub(super) fn complete(
     Ok(Ok(success))
 }
 
-/// Aborts the upload and queues its parts to be freed.
 /// Removes an upload that consists of exactly `parts`, and returns their extents. The caller takes
 /// over their references to stripes.
 pub(super) fn take_parts(
@@ -261,6 +260,7 @@ pub(super) fn take_parts(
     Ok(Ok(extents_by_part))
 }
 
+/// Aborts the upload and queues its parts to be freed.
 pub(super) fn abort(
     txn: &mut ObjectGroupTxn<'_>,
     command_id: CommandId,

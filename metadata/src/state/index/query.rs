@@ -6,8 +6,8 @@
 //! and its stripe's row.
 
 use super::{
-    dates, events, import, lifecycle, list, list_versions, outcome, overrides, release, repack,
-    replication, secondary_index, shapes, slots, usage, versions,
+    chunks, dates, events, import, lifecycle, list, list_versions, merge, outcome, overrides,
+    release, repack, replication, secondary_index, shapes, slots, usage, versions,
 };
 use crate::state::keys::{self, upload_tag};
 use crate::state::rows::{self, GroupHead, ReplacedVersionRow, UploadRow, VersionRow};
@@ -69,6 +69,7 @@ fn bucket_id_of(query: &IndexQuery) -> Option<BucketId> {
         | IndexQuery::ImportState { bucket, .. }
         | IndexQuery::Version { bucket, .. }
         | IndexQuery::VersionSegments { bucket, .. }
+        | IndexQuery::SizeChange { bucket, .. }
         | IndexQuery::ObjectParts { bucket, .. } => Some(*bucket),
         IndexQuery::List(request) => Some(request.bucket),
         IndexQuery::Versions(request) => Some(request.bucket),
@@ -255,6 +256,18 @@ fn execute_query(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse,
             prefixes,
         } => {
             IndexResponse::ImportState(import::query_import_state(table, *bucket, keys, prefixes)?)
+        }
+        IndexQuery::Chunks {
+            version_command_id,
+            offset,
+            ..
+        } => IndexResponse::Chunks(chunks::list(table, *version_command_id, *offset)?),
+        IndexQuery::Unmerged { start } => {
+            IndexResponse::Unmerged(merge::list_unmerged(table, *start)?)
+        }
+        IndexQuery::SizeChange { bucket, key, .. } => {
+            let view = query_object(table, *bucket, key, None)?;
+            IndexResponse::Size(view.map_or(0, |view| view.manifest.size))
         }
         IndexQuery::ImportProgress { bucket } => {
             IndexResponse::ImportProgress(import::load_progress(table, *bucket)?)
@@ -509,6 +522,13 @@ fn collect_segments(
         segments: Vec::new(),
     };
     match &manifest.body {
+        Body::Extents(_) if chunks::is_chunked(manifest) => {
+            let range = (range.0, range.1.min(manifest.size));
+            for row in chunks::load(table, manifest.version, range, SEGMENTS_MAX)? {
+                collector.offset = row.chunk.offset;
+                collector.add_extents(&row.extents)?;
+            }
+        }
         Body::Extents(extents) => collector.add_extents(extents)?,
         Body::Parts { upload, parts } => {
             for part_ref in parts {

@@ -9,7 +9,7 @@
 //! that queues an item also frees a few rows of older items. It may free slightly more rows than a
 //! typical item has, so the queue cannot grow without bound between watermark commands.
 
-use super::{ObjectGroupTxn, pins, stripes};
+use super::{ObjectGroupTxn, chunks, pins, stripes};
 use crate::state::keys::{self, tag, upload_tag};
 use crate::state::rows::{self, GroupHead, ReleaseItem, ReleaseQueueRow, ReplacedVersionRow};
 use crate::table::{ScanControl, Space, Table, TableError};
@@ -190,6 +190,9 @@ fn free_version(
         return Ok(None);
     }
     let resume_position = match &manifest.body {
+        Body::Extents(_) if chunks::is_chunked(&manifest) => {
+            (!chunks::free(txn.table, &manifest, row_budget)?).then_some(0)
+        }
         Body::Extents(extents) => free_extents(txn, extents, freed_count, row_budget)?,
         Body::Parts { upload, parts } => {
             let part_numbers: Vec<u32> = parts.iter().map(|part| part.number).collect();

@@ -5,7 +5,7 @@
 use super::query::load_part_row;
 use super::release::queue_release;
 use super::versions::{self, FoundVersion};
-use super::{ObjectGroupTxn, check_bucket_and_key, malformed, reject, stripes};
+use super::{ObjectGroupTxn, check_bucket_and_key, chunks, malformed, reject, stripes};
 use crate::state::keys;
 use crate::state::rows::{self, LeaseRow, ReleaseItem};
 use crate::table::{Space, TableError};
@@ -27,7 +27,9 @@ pub(super) fn switch_to_restriped_copy(
     // the data and its encryption key are unchanged too, even if the data has since moved to other
     // stripes.
     let is_source_of_copy = |FoundVersion { row, .. }: &FoundVersion| {
-        row.manifest.version == restriped_copy.source_manifest_version && !row.attributes.is_marker
+        row.manifest.version == restriped_copy.source_manifest_version
+            && !row.attributes.is_marker
+            && !chunks::is_chunked(&row.manifest)
     };
     let Some(FoundVersion {
         mut row,

@@ -15,7 +15,7 @@
 use super::release::queue_release;
 use super::slots::{self, KeySlotMap, LeavingKeys};
 use super::usage::leaving;
-use super::{ObjectGroupTxn, malformed, replication_hooks, stripes};
+use super::{ObjectGroupTxn, chunks, malformed, replication_hooks, stripes};
 use crate::state::keys::{self, tag, upload_tag};
 use crate::state::rows::{self, GroupHead, ReleaseItem, ReplacedVersionRow, VersionRow};
 use crate::table::{ScanControl, Space, Table, TableError, TableMut};
@@ -305,6 +305,7 @@ fn trim_versions(
         }
         if let Body::Extents(extents) = &manifest.body
             && extents.len() <= INLINE_RELEASE_EXTENTS_MAX
+            && !chunks::is_chunked(&manifest)
         {
             for extent in extents {
                 stripes::release_extent(txn.table, extent)?;

@@ -8,7 +8,7 @@ use tenfour_metadata_client::api::index::{
 };
 use tenfour_types::{Body, Versioning};
 
-fn new_version_with_notification(target_name: &str, kind: EventKind) -> NewVersion {
+pub(super) fn new_version_with_notification(target_name: &str, kind: EventKind) -> NewVersion {
     let notification = EventNotification {
         kind,
         user: "alice".into(),
@@ -50,7 +50,7 @@ fn put_with_notification(
     replica.run_command(command_id, command).unwrap();
 }
 
-fn query_events(replica: &Replica, target_name: &str, limit: u32) -> EventPage {
+pub(super) fn query_events(replica: &Replica, target_name: &str, limit: u32) -> EventPage {
     match replica.query(&IndexQuery::Events {
         notification_target: target_name.into(),
         limit,

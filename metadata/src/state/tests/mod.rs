@@ -3,6 +3,7 @@
 //!
 //! - A *segment* is an extent together with its offset in the object.
 
+mod append;
 mod backups;
 mod cases;
 mod cluster;

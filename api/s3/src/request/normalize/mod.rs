@@ -74,9 +74,12 @@ fn remove_if_empty(value: &str) -> Option<String> {
 
 /// Returns whether an `x-amz-*` header must be kept even when empty. User metadata may legitimately
 /// be empty. If an empty copy source or RDMA header were dropped, the PUT would store an empty
-/// object.
+/// object. Without its offset, an append would replace the object.
 pub fn is_significant_when_empty(name: &str) -> bool {
-    name.starts_with(USER_METADATA_PREFIX) || name == "x-amz-copy-source" || name.contains("rdma")
+    name.starts_with(USER_METADATA_PREFIX)
+        || name == "x-amz-copy-source"
+        || name.contains("rdma")
+        || name == tenfour_types::append::OFFSET_HEADER
 }
 
 /// Returns the headers in canonical form, or `None` if they already are. Canonical form drops empty

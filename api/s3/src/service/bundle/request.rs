@@ -3,7 +3,7 @@
 
 use crate::errors::{Rejection, not_implemented};
 use crate::query::Query;
-use crate::request::headers::{joined_header_values, reject_unsupported};
+use crate::request::headers::{check_append_headers, joined_header_values, reject_unsupported};
 use hyper::HeaderMap;
 use quick_xml::Reader;
 use quick_xml::escape::unescape;
@@ -39,6 +39,7 @@ pub(super) struct BundleOptions {
 impl BundleOptions {
     pub(super) fn from_headers(headers: &HeaderMap) -> Result<Self, Rejection> {
         reject_unsupported(headers)?;
+        check_append_headers("a bundle request", &hyper::Method::POST, headers)?;
         let is_unsupported_header = |name: &&str| {
             *name == "range"
                 || name.starts_with("if-")

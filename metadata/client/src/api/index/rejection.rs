@@ -1,6 +1,6 @@
 //! Errors with which a metadata Raft group that holds objects rejects commands.
 
-use super::Usage;
+use super::{AppendRejection, Usage};
 use serde::{Deserialize, Serialize};
 use tenfour_types::{ConfigVersion, Epoch};
 use thiserror::Error;
@@ -78,4 +78,9 @@ pub enum IndexRejection {
     /// same command to that group.
     #[error("the object key now belongs to another metadata group, because its group was split")]
     KeyMoved,
+    #[error(transparent)]
+    Append(#[from] AppendRejection),
+    /// A copy of a whole object lacks the bytes that were appended meanwhile.
+    #[error("the object was appended to while it was copied; stop its writer first")]
+    ObjectGrew,
 }

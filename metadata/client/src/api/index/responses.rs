@@ -5,6 +5,7 @@
 //! service. A segment is a contiguous range of an object that is stored in one stripe.
 
 use super::Part;
+use super::append::{Chunk, UnmergedPage};
 use super::import::{ImportProgress, ImportState};
 use super::lifecycle::LifecycleScanProgress;
 use super::repack::RepackPage;
@@ -80,6 +81,9 @@ pub enum IndexResponse {
     ReplicationTasks(TaskPage),
     ImportState(ImportState),
     ImportProgress(Option<Box<ImportProgress>>),
+    Chunks(Vec<Chunk>),
+    Unmerged(UnmergedPage),
+    Size(u64),
 }
 
 /// A page of results, in stripe order.

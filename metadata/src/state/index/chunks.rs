@@ -1,0 +1,156 @@
+//! The rows of objects that have been appended to.
+//!
+//! Such an object's manifest has a size but no extents. Its chunks are keyed by the manifest's
+//! `version`, which appends do not change, and by their end offset, so one seek finds any byte.
+//!
+//! Invariant: the chunks are not empty, and cover the object without gaps. The bytes at an offset
+//! never change, so a reader that stops at the size that it looked up sees one state of the object.
+
+use super::stripes;
+use crate::state::keys::{self, tag};
+use crate::state::rows;
+use crate::table::{ScanControl, Space, Table, TableError, TableMut};
+use serde::{Deserialize, Serialize};
+use tenfour_metadata_client::api::index::{CHUNKS_MAX, Chunk};
+use tenfour_types::{Body, Checksum, CommandId, ETag, Extent, Manifest};
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct ChunkRow {
+    pub(super) chunk: Chunk,
+    pub(super) extents: Vec<Extent>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct AppendState {
+    /// See `UnmergedObject`.
+    pub(super) merged_below: u64,
+    /// If this is not zero, the object has an `UNMERGED` row.
+    pub(super) new_append_count: u64,
+    /// One for each recent writer, newest first.
+    pub(super) last_appends: Vec<LastAppend>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct LastAppend {
+    pub(super) writer: u128,
+    /// Of the offset, the length and the CRCs.
+    pub(super) digest: [u8; 16],
+    pub(super) etag: ETag,
+}
+
+impl AppendState {
+    pub(super) fn load(table: &dyn Table, version: CommandId) -> Result<Self, TableError> {
+        let row_key = keys::state_of_version(tag::APPEND_STATE, version);
+        Ok(rows::get(table, Space::State, &row_key)?.unwrap_or_default())
+    }
+
+    pub(super) fn save(
+        &self,
+        table: &mut dyn TableMut,
+        version: CommandId,
+    ) -> Result<(), TableError> {
+        let row_key = keys::state_of_version(tag::APPEND_STATE, version);
+        rows::put(table, Space::State, row_key, self)
+    }
+}
+
+pub(super) fn is_chunked(manifest: &Manifest) -> bool {
+    manifest.size > 0 && matches!(&manifest.body, Body::Extents(extents) if extents.is_empty())
+}
+
+/// Stores `extents` as the chunk at `offset`, unless there are none.
+pub(super) fn put(
+    table: &mut dyn TableMut,
+    version: CommandId,
+    offset: u64,
+    extents: Vec<Extent>,
+    crc: Option<Checksum>,
+) -> Result<Chunk, TableError> {
+    let size = extents.iter().map(|extent| u64::from(extent.bytes)).sum();
+    let chunk = Chunk { offset, size, crc };
+    let row = ChunkRow { chunk, extents };
+    if size > 0 {
+        let row_key = keys::chunk(version, row.chunk.end());
+        rows::put(table, Space::State, row_key, &row)?;
+    }
+    Ok(row.chunk)
+}
+
+/// Returns the chunks that overlap `start..end`. Stops once they have `extents_max` extents.
+pub(super) fn load(
+    table: &dyn Table,
+    version: CommandId,
+    (start, end): (u64, u64),
+    extents_max: usize,
+) -> Result<Vec<ChunkRow>, TableError> {
+    let mut chunk_rows = Vec::new();
+    let mut extent_count = 0;
+    scan(table, version, start, |row| {
+        extent_count += row.extents.len();
+        let wants_more = row.chunk.end() < end && extent_count < extents_max;
+        chunk_rows.push(row);
+        wants_more
+    })?;
+    Ok(chunk_rows)
+}
+
+/// Returns up to `CHUNKS_MAX` chunks, from the one that holds the byte at `offset`.
+pub(super) fn list(
+    table: &dyn Table,
+    version: CommandId,
+    offset: u64,
+) -> Result<Vec<Chunk>, TableError> {
+    let mut chunks = Vec::new();
+    scan(table, version, offset, |row| {
+        chunks.push(row.chunk);
+        chunks.len() < CHUNKS_MAX
+    })?;
+    Ok(chunks)
+}
+
+/// Visits the chunks that end after `offset`, for as long as `visit` returns true.
+fn scan(
+    table: &dyn Table,
+    version: CommandId,
+    offset: u64,
+    mut visit: impl FnMut(ChunkRow) -> bool,
+) -> Result<(), TableError> {
+    let prefix = keys::state_of_version(tag::CHUNK, version);
+    let start_key = keys::chunk(version, offset.saturating_add(1));
+    rows::scan_prefix(table, Space::State, &prefix, &start_key, &mut |_, value| {
+        Ok(if visit(rows::decode(value)?) {
+            ScanControl::Continue
+        } else {
+            ScanControl::Stop
+        })
+    })
+}
+
+/// Frees some chunks of a replaced object. Returns whether all of its rows are gone.
+pub(super) fn free(
+    table: &mut dyn TableMut,
+    manifest: &Manifest,
+    row_budget: &mut usize,
+) -> Result<bool, TableError> {
+    let version = manifest.version;
+    // Keep a cursor, so that no scan has to skip the tombstones of the chunks that are gone.
+    let cursor_key = keys::state_of_version(tag::CHUNKS_FREED_BELOW, version);
+    let start = rows::get(table, Space::State, &cursor_key)?.unwrap_or(0);
+    let mut freed_below = manifest.size;
+    for row in load(table, version, (start, manifest.size), *row_budget)? {
+        for extent in &row.extents {
+            stripes::release_extent(table, extent)?;
+        }
+        *row_budget = row_budget.saturating_sub(row.extents.len());
+        freed_below = row.chunk.end();
+        table.remove(Space::State, &keys::chunk(version, freed_below));
+    }
+    if freed_below < manifest.size {
+        rows::put(table, Space::State, cursor_key, &freed_below)?;
+        return Ok(false);
+    }
+    for tag in [tag::APPEND_STATE, tag::UNMERGED, tag::CHUNKS_FREED_BELOW] {
+        table.remove(Space::State, &keys::state_of_version(tag, version));
+    }
+    Ok(true)
+}

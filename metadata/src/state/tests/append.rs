@@ -1,0 +1,254 @@
+//! Tests of appends and of merging their chunks.
+
+use super::events::{new_version_with_notification, query_events};
+use super::splits::{find_key_names, split_off_child};
+use super::{
+    BUCKET, GROUP, MIB, Replica, complete_upload_command, create_upload_command, delete_command,
+    etag, id, key, manifest, put_part_command, stripes_with_extents,
+};
+use crate::state::is_usage_consistent;
+use crate::state::keys::tag;
+use crate::table::{ScanControl, Space, Table as _};
+use tenfour_metadata_client::api::index::{
+    Append, AppendRejection, Chunk, EventKind, Fence, IndexCommand, IndexQuery, IndexRejection,
+    IndexReply, IndexResponse, MergedChunk, NewVersion, Precondition, QuotaShare, UnmergedObject,
+    Usage,
+};
+use tenfour_types::{Body, CommandId, UploadId, Versioning};
+
+const WRONG_OFFSET: IndexReply = Err(IndexRejection::Append(AppendRejection::WrongOffset));
+
+impl Replica {
+    fn run_next(&mut self, build_command: impl FnOnce(CommandId) -> IndexCommand) -> IndexReply {
+        let command_id = id(1, 100 + self.applied_index);
+        self.run_command(command_id, build_command(command_id))
+    }
+
+    fn append_with(
+        &mut self,
+        key_name: &str,
+        offset: u64,
+        size: u64,
+        change: impl FnOnce(&mut Append),
+    ) -> IndexReply {
+        self.run_next(|command_id| {
+            let (stripes, extents) = stripes_with_extents(command_id, size);
+            let mut append = Box::new(Append {
+                offset,
+                writer: None,
+                precondition: Precondition::None,
+                manifest: manifest(command_id, size, etag(1), Body::Extents(extents)),
+                stripes,
+                new_version: None,
+                checksum_kind: None,
+                crcs: Vec::new(),
+            });
+            change(&mut append);
+            IndexCommand::Append {
+                bucket: BUCKET,
+                key: key(key_name),
+                append,
+            }
+        })
+    }
+
+    fn append(&mut self, offset: u64, size: u64) -> IndexReply {
+        self.append_with("log", offset, size, |_| {})
+    }
+
+    fn merge(&mut self, source_manifest_version: CommandId, offset: u64, size: u64) -> IndexReply {
+        self.run_next(|command_id| {
+            let (stripes, extents) = stripes_with_extents(command_id, size);
+            let chunk = Chunk {
+                offset,
+                size,
+                crc: None,
+            };
+            let copy = MergedChunk {
+                source_manifest_version,
+                chunk,
+                extents,
+                stripes,
+            };
+            IndexCommand::ReplaceChunks {
+                bucket: BUCKET,
+                key: key("log"),
+                copy,
+            }
+        })
+    }
+
+    fn unmerged(&self) -> Vec<UnmergedObject> {
+        match self.query(&IndexQuery::Unmerged { start: None }) {
+            IndexResponse::Unmerged(page) => page.objects,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn assert_everything_is_freed(&mut self) {
+        self.drain_release_queue();
+        for space in [
+            Space::Stripes,
+            Space::Parts,
+            Space::Uploads,
+            Space::ReplacedVersions,
+        ] {
+            assert_eq!(self.row_count(space), 0, "{space:?}");
+        }
+        let mut leftover_keys = Vec::new();
+        let mut collect = |row_key: &[u8], _: &[u8]| {
+            leftover_keys.push(row_key.to_vec());
+            Ok(ScanControl::Continue)
+        };
+        self.table
+            .scan(Space::State, &[tag::CHUNK], &mut collect)
+            .unwrap();
+        assert!(leftover_keys.is_empty(), "{leftover_keys:?}");
+    }
+}
+
+#[test]
+fn appends_beyond_ten_thousand_write_no_more_than_the_second() {
+    let mut replica = Replica::new();
+    let mut written_bytes = Vec::new();
+    for offset in 0..10_010 {
+        replica.append(offset, 1).unwrap();
+        let changes = replica.changes_per_command.pop().unwrap();
+        let row_sizes = changes
+            .iter()
+            .map(|(_, key, value)| key.len() + value.map_or(0, <[u8]>::len));
+        written_bytes.push(row_sizes.sum::<usize>());
+    }
+    assert!(written_bytes[10_009] < written_bytes[1] * 11 / 10);
+    replica.run_next(|_| delete_command("log")).unwrap();
+    replica.assert_everything_is_freed();
+}
+
+#[test]
+fn retry_is_recognized_after_other_appends_and_a_merge() {
+    let mut replica = Replica::new();
+    let by = |writer| move |append: &mut Append| append.writer = Some(writer);
+    let original = replica.append_with("log", 0, 5, by(1)).unwrap();
+    assert_eq!(replica.append_with("log", 0, 5, by(2)), WRONG_OFFSET);
+    for offset in 5..50 {
+        replica.append_with("log", offset, 1, by(2)).unwrap();
+    }
+    let (version, _) = replica.object_version_and_size("log").unwrap();
+    replica.merge(version, 0, 50).unwrap();
+    assert_eq!(replica.append_with("log", 0, 5, by(1)), Ok(original));
+    assert_eq!(replica.append_with("log", 0, 6, by(1)), WRONG_OFFSET);
+    assert_eq!(replica.object_version_and_size("log"), Some((version, 50)));
+}
+
+#[test]
+fn merge_needs_chunk_boundaries_and_frees_the_old_stripes() {
+    let mut replica = Replica::new();
+    for number in 0..200 {
+        replica.append(number * 10, 10).unwrap();
+    }
+    let listed = replica.unmerged().remove(0);
+    let version = listed.manifest_version;
+    replica.merge(version, 10, 1980).unwrap();
+    for (offset, size) in [(0, 20), (20, 1980), (1990, 20), (2000, 10), (10, 0)] {
+        assert_eq!(
+            replica.merge(version, offset, size),
+            Err(IndexRejection::PreconditionFailed)
+        );
+    }
+    replica.drain_release_queue();
+    assert_eq!(replica.row_count(Space::Stripes), 3);
+
+    replica.append(2000, 10).unwrap();
+    replica
+        .run_next(|_| IndexCommand::RecordMerge(listed))
+        .unwrap();
+    let listed = replica.unmerged().remove(0);
+    assert_eq!(listed.new_append_count, 1);
+    replica
+        .run_next(|_| IndexCommand::RecordMerge(listed))
+        .unwrap();
+    assert_eq!(replica.unmerged(), []);
+
+    replica.run_next(|_| delete_command("log")).unwrap();
+    assert_eq!(replica.readable_bytes("log", version), Some(2010));
+    assert_eq!(
+        replica.merge(version, 0, 2010),
+        Err(IndexRejection::PreconditionFailed)
+    );
+    replica.assert_everything_is_freed();
+}
+
+#[test]
+fn parts_of_an_appended_multipart_object_are_freed_with_it() {
+    let mut replica = Replica::new();
+    let upload = UploadId(id(1, 1));
+    replica
+        .run_command(upload.0, create_upload_command("log"))
+        .unwrap();
+    let parts = [(1, id(1, 2), 25 * MIB), (7, id(1, 3), 0)];
+    for (number, command_id, size) in parts {
+        let command = put_part_command(command_id, "log", upload, number, size);
+        replica.run_command(command_id, command).unwrap();
+    }
+    replica
+        .run_next(|command_id| complete_upload_command(command_id, "log", upload, &parts))
+        .unwrap();
+    replica.append(25 * MIB, 3).unwrap();
+    assert_eq!(
+        replica.object_version_and_size("log").unwrap().1,
+        25 * MIB + 3
+    );
+    replica.run_next(|_| delete_command("log")).unwrap();
+    replica.assert_everything_is_freed();
+}
+
+#[test]
+fn appends_count_against_the_quota_and_raise_events() {
+    let mut replica = Replica::new();
+    replica.backfill_usage(u32::MAX);
+    let share = QuotaShare {
+        max_objects: Some(1),
+        max_bytes: Some(10),
+    };
+    replica.apply_fence(Fence::QuotaShares {
+        bucket: BUCKET,
+        revision: 1,
+        shares: vec![(GROUP, share)],
+    });
+    let notify = |append: &mut Append| {
+        append.new_version = Some(NewVersion {
+            versioning: Versioning::Off,
+            ..new_version_with_notification("hook", EventKind::Put)
+        });
+    };
+    replica.append_with("log", 0, 4, notify).unwrap();
+    replica.append_with("log", 4, 6, notify).unwrap();
+    assert_eq!(
+        replica.append_with("log", 10, 1, notify),
+        Err(IndexRejection::QuotaExceeded(Usage::of_parts(1)))
+    );
+    assert_eq!(replica.usage(), Some(Usage::of_object(10)));
+    assert!(is_usage_consistent(&replica.table).unwrap());
+    assert_eq!(query_events(&replica, "hook", 9).events.len(), 2);
+}
+
+#[test]
+fn chunks_follow_their_object_in_a_split() {
+    let mut parent = Replica::new();
+    parent.backfill_usage(u32::MAX);
+    let key_name = &find_key_names(1, true)[0];
+    parent.append_with(key_name, 0, 4, |_| {}).unwrap();
+    let mut child = split_off_child(&mut parent, |parent| {
+        parent.append_with(key_name, 4, 4, |_| {}).unwrap();
+    });
+    assert_eq!(parent.unmerged(), []);
+    for replica in [&mut parent, &mut child] {
+        replica
+            .run_next(|_| IndexCommand::TrimAfterSplit { limit: 9 })
+            .unwrap();
+    }
+    parent.assert_everything_is_freed();
+    child.append_with(key_name, 8, 4, |_| {}).unwrap();
+    assert_eq!(child.object_version_and_size(key_name).unwrap().1, 12);
+    assert_eq!(child.usage(), Some(Usage::of_object(12)));
+}
