@@ -22,6 +22,7 @@ type Client struct {
 	config            Config
 	http              *http.Client
 	slots             chan struct{}
+	waitingSlots      chan struct{}
 	closed            context.Context
 	close             context.CancelFunc
 	mutex             sync.Mutex
@@ -90,7 +91,7 @@ func NewClient(config Config) (*Client, error) {
 	if config.Calls <= 0 {
 		config.Calls = 64
 	}
-	client := &Client{base: base, config: config, slots: make(chan struct{}, config.Calls)}
+	client := &Client{base: base, config: config, slots: make(chan struct{}, config.Calls), waitingSlots: make(chan struct{}, waitingReadsMax)}
 	client.closed, client.close = context.WithCancel(context.Background())
 	client.http = &http.Client{
 		Transport: &http.Transport{
@@ -145,6 +146,8 @@ type request struct {
 	successCode string
 	// bytes is the expected size of the transfer, which extends the timeout.
 	bytes int
+	// isWaiting is set for a read that waits for an append.
+	isWaiting bool
 }
 
 // body is a request body that can be revoked, because the HTTP transport may keep reading after the call has returned.
@@ -237,9 +240,13 @@ func (client *Client) do(ctx context.Context, request *request, read func(*http.
 	cancelled := func(isUnknown bool) error {
 		return &Error{Kind: Cancelled, Text: "the call was cancelled", OutcomeUnknown: isUnknown, cause: callerCtx.Err()}
 	}
+	slots := client.slots
+	if request.isWaiting {
+		slots = client.waitingSlots
+	}
 	select {
-	case client.slots <- struct{}{}:
-		defer func() { <-client.slots }()
+	case slots <- struct{}{}:
+		defer func() { <-slots }()
 	case <-ctx.Done():
 	}
 	if ctx.Err() != nil || client.closed.Err() != nil {

@@ -61,8 +61,7 @@ func requireETag(etag string) error {
 	return nil
 }
 
-// PutObject stores an object of up to 5 GiB. On success, the object is durable and visible.
-func (client *Client) PutObject(ctx context.Context, bucket, key string, data []byte, options *PutOptions) (*Object, error) {
+func putRequest(bucket, key string, data []byte, options *PutOptions) (*request, error) {
 	if options == nil {
 		options = &PutOptions{}
 	}
@@ -74,6 +73,12 @@ func (client *Client) PutObject(ctx context.Context, bucket, key string, data []
 	if err == nil {
 		request.isUnsafe, err = precondition(request.headers, options.IfMatch, options.OnlyIfAbsent)
 	}
+	return request, err
+}
+
+// PutObject stores an object of up to 5 GiB. On success, the object is durable and visible.
+func (client *Client) PutObject(ctx context.Context, bucket, key string, data []byte, options *PutOptions) (*Object, error) {
+	request, err := putRequest(bucket, key, data, options)
 	if err != nil {
 		return nil, err
 	}
@@ -125,14 +130,18 @@ func reading(method, bucket, key string, options *GetOptions) (*request, error) 
 
 // GetObject reads an object, or a range of it, into the start of into. The result's Count is the number of bytes read.
 func (client *Client) GetObject(ctx context.Context, bucket, key string, into []byte, options *GetOptions) (*Object, error) {
-	return client.get(ctx, bucket, key, options, len(into), func(count int64) ([]byte, error) {
+	return client.get(ctx, bucket, key, options, len(into), claimStartOf(into))
+}
+
+func claimStartOf(into []byte) func(count int64) ([]byte, error) {
+	return func(count int64) ([]byte, error) {
 		if count > int64(len(into)) {
 			text := "the read needs " + strconv.FormatInt(count, 10) + " bytes, but the buffer has " + strconv.Itoa(len(into)) +
 				": pass a larger buffer, or request a range"
 			return nil, &Error{Kind: BufferTooSmall, Text: text, Needed: count}
 		}
 		return into[:count], nil
-	})
+	}
 }
 
 // get reads into the memory that claim returns for the response's length. The timeout allows for expectedBytes.
@@ -142,8 +151,12 @@ func (client *Client) get(ctx context.Context, bucket, key string, options *GetO
 		return nil, err
 	}
 	request.bytes = expectedBytes
+	return client.sendGet(ctx, request, claim)
+}
+
+func (client *Client) sendGet(ctx context.Context, request *request, claim func(count int64) ([]byte, error)) (*Object, error) {
 	var object *Object
-	err = client.do(ctx, request, func(response *http.Response) error {
+	err := client.do(ctx, request, func(response *http.Response) error {
 		object = objectOf(response)
 		if object.Count < 0 {
 			return &Error{Kind: Protocol, Text: "the response has no Content-Length: a proxy may have modified it"}

@@ -26,7 +26,7 @@ var kindOfCode = map[string]Kind{
 	"AccessDenied": AccessDenied, "InvalidAccessKeyId": AccessDenied, "SignatureDoesNotMatch": AccessDenied, "RequestTimeTooSkewed": AccessDenied,
 	"AccountProblem": AccessDenied, "ExpiredToken": AccessDenied, "PreconditionFailed": PreconditionFailed, "NotModified": NotModified,
 	"SlowDown": Busy, "ServiceUnavailable": Busy, "OperationAborted": Busy, "RequestTimeout": Busy, "XAmzContentSHA256Mismatch": Corrupt,
-	"InternalError": Server, "InsufficientStorage": Server,
+	"InternalError": Server, "InsufficientStorage": Server, "InvalidWriteOffset": InvalidWriteOffset,
 }
 
 // codeOfStatus supplies a code for error responses that have none: those to HEAD requests, and those of proxies.

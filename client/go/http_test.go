@@ -102,3 +102,36 @@ func TestRetryTimeoutOverridesItsAlias(t *testing.T) {
 		}
 	}
 }
+
+// lossyTransport drops the response to every other PUT.
+type lossyTransport struct {
+	http.RoundTripper
+	puts atomic.Int32
+}
+
+func (transport *lossyTransport) RoundTrip(request *http.Request) (*http.Response, error) {
+	response, err := transport.RoundTripper.RoundTrip(request)
+	if err == nil && request.Method == "PUT" && transport.puts.Add(1)%2 == 1 {
+		response.Body.Close()
+		return nil, io.ErrUnexpectedEOF
+	}
+	return response, err
+}
+
+func TestLostResponsesDoNotDuplicateAppends(t *testing.T) {
+	client, key := connectedWithLog(t)
+	client.http.Transport = &lossyTransport{RoundTripper: client.http.Transport}
+	ctx := context.Background()
+	_, err := client.AppendObject(ctx, bucket, key, 0, []byte("one"), nil)
+	must(t, err)
+	appender, err := client.NewAppender(ctx, bucket, key, &AppenderOptions{QueueBytes: 1})
+	must(t, err)
+	for _, record := range []string{"two", "three"} {
+		_, err = appender.Append(ctx, []byte(record))
+		must(t, err)
+	}
+	must(t, appender.Close(ctx))
+	if data, err := client.ReadObject(ctx, bucket, key, nil); err != nil || string(data) != "onetwothree" {
+		t.Fatalf("%q, %v", data, err)
+	}
+}

@@ -20,8 +20,9 @@ import (
 type Client struct {
 	c *C.tenfour_client
 	// endless is shared by all calls whose context cannot be cancelled. Only Close cancels it.
-	endless *C.tenfour_call
-	slots   chan struct{}
+	endless      *C.tenfour_call
+	slots        chan struct{}
+	waitingSlots chan struct{}
 	// mutex guards isClosed, so that no call starts after Close.
 	mutex    sync.Mutex
 	isClosed bool
@@ -192,7 +193,7 @@ func NewClient(config Config) (*Client, error) {
 	if calls <= 0 {
 		calls = 64
 	}
-	client := &Client{slots: make(chan struct{}, calls), closed: make(chan struct{})}
+	client := &Client{slots: make(chan struct{}, calls), waitingSlots: make(chan struct{}, waitingReadsMax), closed: make(chan struct{})}
 	if err := takeError(context.Background(), C.tenfour_client_new(&options, &client.c)); err != nil {
 		return nil, err
 	}
@@ -241,6 +242,10 @@ func (client *Client) Transport() (string, error) {
 
 // do makes a call, and cancels it when its context ends or the client is closed.
 func (client *Client) do(ctx context.Context, args *arguments, call func(*C.tenfour_call) *C.tenfour_error) error {
+	return client.doInSlot(ctx, client.slots, args, call)
+}
+
+func (client *Client) doInSlot(ctx context.Context, slots chan struct{}, args *arguments, call func(*C.tenfour_call) *C.tenfour_error) error {
 	if args.err != nil {
 		return args.err
 	}
@@ -249,8 +254,8 @@ func (client *Client) do(ctx context.Context, args *arguments, call func(*C.tenf
 	}
 	defer client.running.Done()
 	select {
-	case client.slots <- struct{}{}:
-		defer func() { <-client.slots }()
+	case slots <- struct{}{}:
+		defer func() { <-slots }()
 	case <-client.closed:
 		return &Error{Kind: Cancelled, Text: "the client was closed"}
 	case <-ctx.Done():

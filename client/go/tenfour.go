@@ -55,6 +55,7 @@ type Config struct {
 	// CustomerKey is an SSE-C key for all objects that the client stores and reads. It implies WireEncryption "always". The cluster does not store it.
 	CustomerKey *[32]byte
 	// Calls is the maximum number of concurrent calls; further calls wait. With cgo, each call occupies a thread. The default is 64.
+	// Waiting reads have a separate limit of 1,024.
 	Calls int
 }
 
@@ -159,11 +160,13 @@ const (
 	Cancelled                          // the context ended, or the client was closed
 	Server                             // the gateway had an internal error, or the cluster is full
 	Bug                                // an internal error in the client library
+	InvalidWriteOffset                 // the offset of an append is not the object's size
 )
 
 var kinds = [...]string{
 	"no error", "invalid argument", "invalid request", "buffer too small", "not found", "access denied", "precondition failed", "not modified",
 	"unreachable", "busy", "outcome unknown", "corrupt", "protocol error", "cancelled", "the server failed", "internal error in the client library",
+	"invalid write offset",
 }
 
 func (kind Kind) Error() string {
@@ -207,7 +210,8 @@ const firstBytes = 64 << 10
 // ReadObject reads an object, or a range of it, into a new slice.
 func (client *Client) ReadObject(ctx context.Context, bucket, key string, options *GetOptions) ([]byte, error) {
 	data := make([]byte, firstBytes)
-	for {
+	// An object that is being appended to outgrows a buffer of exactly its last size.
+	for headroom := int64(0); ; headroom = 2*headroom + firstBytes {
 		object, err := client.GetObject(ctx, bucket, key, data, options)
 		if err == nil {
 			return data[:object.Count], nil
@@ -216,7 +220,7 @@ func (client *Client) ReadObject(ctx context.Context, bucket, key string, option
 		if !errors.As(err, &failure) || failure.Kind != BufferTooSmall {
 			return nil, err
 		}
-		data = make([]byte, failure.Needed)
+		data = make([]byte, failure.Needed+headroom)
 	}
 }
 

@@ -105,6 +105,11 @@ def c_and_cpp_batches_and_handles(sdk):
 
 
 @check
+def cpp_log_example(sdk):
+    sdk.everywhere(sdk.compiled(CPP, CLIENT / "c" / "examples" / "log.cpp"), said="steps: one two three. 21 bytes")
+
+
+@check
 def released_c_and_cpp_examples(sdk):
     """With today's headers, as when a user recompiles; and with the release's, as when only the library is replaced."""
     for headers in [], [f"-I{RELEASED / 'include'}"]:

@@ -57,7 +57,8 @@ typedef enum tenfour_kind {
     TENFOUR_PROTOCOL = 12,           /* the peer violated the protocol, or is not a gateway that knows this user */
     TENFOUR_CANCELLED = 13,          /* the call was cancelled with `tenfour_call_cancel`, or its client was freed */
     TENFOUR_SERVER = 14,             /* the gateway had an internal error, or the cluster is full */
-    TENFOUR_BUG = 15                 /* an internal error in this library */
+    TENFOUR_BUG = 15,                /* an internal error in this library */
+    TENFOUR_INVALID_WRITE_OFFSET = 16 /* the offset of an append is not the object's size */
 } tenfour_kind;
 
 typedef struct tenfour_error {
@@ -305,6 +306,54 @@ tenfour_object *tenfour_handle_object(const tenfour_handle *handle);
 TENFOUR_RESULT tenfour_error *tenfour_handle_close(tenfour_handle *handle, tenfour_call *call);
 /* Closes the handle in the background, if it is still open, once its running calls have ended. */
 void tenfour_handle_free(tenfour_handle *handle);
+
+/* ---- Appends ----
+ *
+ * An append names its offset, which must equal the object's size: of two writers at one offset, one fails with TENFOUR_INVALID_WRITE_OFFSET. Offset 0
+ * creates a missing object. Retries never duplicate data. These calls need host memory, and a bucket without versioning.
+ */
+
+/* Appends up to 5 GiB. On success, the data is durable and visible, and `(*object)->size` is the next offset. Headers describe a new object, but pass
+ * encryption headers with every append. `object` may be NULL. */
+TENFOUR_RESULT tenfour_error *tenfour_append_object(tenfour_client *client, const char *bucket, const char *key, uint64_t offset, const void *data,
+                                                    size_t size, const tenfour_put_options *options, tenfour_object **object, tenfour_call *call);
+/* Reads up to `size` bytes from `offset` on, waiting for there to be any. `*count` is 0 only after `timeout_ms`; a negative timeout waits indefinitely.
+ * The data may end within a record. At offset 0, this also waits for a missing object. If the object is shorter than `offset`, it fails with the code
+ * "InvalidRange". */
+TENFOUR_RESULT tenfour_error *tenfour_read_beyond(tenfour_client *client, const char *bucket, const char *key, uint64_t offset, void *data, size_t size,
+                                                  int64_t timeout_ms, size_t *count, tenfour_call *call);
+
+/* A thread-safe stream of appends, which combines queued records into one request. A record is stored completely or not at all, and only if all earlier
+ * records are. Once a request has failed for good, the queue is discarded, and calls return that error. */
+typedef struct tenfour_appender tenfour_appender;
+
+typedef struct tenfour_appender_options {
+    size_t struct_size;            /* sizeof(tenfour_appender_options) */
+    const tenfour_header *headers; /* as for tenfour_append_object */
+    size_t headers_count;
+    bool has_offset;               /* use `offset` even if it is 0 */
+    uint64_t offset;               /* offset of the first record; default: the object's size, or 0 if it is missing */
+    size_t queue_bytes;            /* up to 1 GiB; a larger record is accepted once the queue is empty. Default: 4 MiB */
+} tenfour_appender_options;
+
+/* Changes nothing: the first record creates a missing object. */
+TENFOUR_RESULT tenfour_error *tenfour_appender_new(tenfour_client *client, const char *bucket, const char *key, const tenfour_appender_options *options,
+                                                   tenfour_appender **appender, tenfour_call *call);
+/* Copies a record into the queue, and stores the offset of its end; `end_offset` may be NULL. Waits only while the queue is full. A failed call queues
+ * nothing. Concurrent calls, including asynchronous ones, queue their records in any order. */
+TENFOUR_RESULT tenfour_error *tenfour_appender_append(tenfour_appender *appender, const void *data, size_t size, uint64_t *end_offset, tenfour_call *call);
+/* Returns the offset at which the next record will start. */
+uint64_t tenfour_appender_end_offset(const tenfour_appender *appender);
+/* Returns the offset up to which all records are durable and visible. */
+uint64_t tenfour_appender_durable_offset(const tenfour_appender *appender);
+/* Waits until the records up to `offset` are durable. Cancelling the wait does not withdraw them. */
+TENFOUR_RESULT tenfour_error *tenfour_appender_wait_durable(tenfour_appender *appender, uint64_t offset, tenfour_call *call);
+/* Waits until all records queued so far are durable. */
+TENFOUR_RESULT tenfour_error *tenfour_appender_flush(tenfour_appender *appender, tenfour_call *call);
+/* Flushes, and rejects further records. The appender must still be freed. */
+TENFOUR_RESULT tenfour_error *tenfour_appender_close(tenfour_appender *appender, tenfour_call *call);
+/* Does not wait. Queued records are still sent until the client is freed, but nothing reports the result: close the appender first. */
+void tenfour_appender_free(tenfour_appender *appender);
 
 /* ---- Multipart uploads ----
  *

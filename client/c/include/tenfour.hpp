@@ -136,6 +136,12 @@ struct OpenOptions {
     bool one_sided = false;
 };
 
+struct AppenderOptions {
+    Headers headers{};
+    std::optional<std::uint64_t> offset{}; /* default: the object's size, or 0 if it is missing */
+    std::size_t queue_bytes = 0;
+};
+
 struct GetItem {
     std::string key;
     std::uint64_t start = 0, length = 0, last = 0;
@@ -328,6 +334,34 @@ class Handle {
     Object object_;
 };
 
+/* An ordered stream of appends. Thread-safe. As with std::ofstream, the destructor flushes, but only `close` reports an error. */
+class Appender {
+  public:
+    Appender(Appender &&) = default;
+    Appender &operator=(Appender &&) = delete;
+    ~Appender() {
+        if (appender_) tenfour_error_free(tenfour_appender_close(appender_.get(), nullptr));
+    }
+    /* Copies a record into the queue, and returns the offset of its end. */
+    std::uint64_t append(std::span<const std::byte> record, std::stop_token stop = {}) {
+        std::uint64_t end = 0;
+        detail::check(tenfour_appender_append(appender_.get(), record.data(), record.size(), &end, detail::Stoppable(stop)));
+        return end;
+    }
+    std::uint64_t end_offset() const { return tenfour_appender_end_offset(appender_.get()); }
+    std::uint64_t durable_offset() const { return tenfour_appender_durable_offset(appender_.get()); }
+    void wait_durable(std::uint64_t offset, std::stop_token stop = {}) {
+        detail::check(tenfour_appender_wait_durable(appender_.get(), offset, detail::Stoppable(stop)));
+    }
+    void flush(std::stop_token stop = {}) { detail::check(tenfour_appender_flush(appender_.get(), detail::Stoppable(stop))); }
+    void close(std::stop_token stop = {}) { detail::check(tenfour_appender_close(appender_.get(), detail::Stoppable(stop))); }
+
+  private:
+    friend class Client;
+    explicit Appender(tenfour_appender *appender) : appender_(appender) {}
+    detail::Owned<tenfour_appender, tenfour_appender_free> appender_;
+};
+
 /* A client of one cluster. Thread-safe. */
 class Client {
   public:
@@ -398,13 +432,14 @@ class Client {
     /* Reads an object, or a range of it, into a new vector. */
     std::vector<std::byte> get(const std::string &bucket, const std::string &key, const GetOptions &options = {}, std::stop_token stop = {}) {
         std::vector<std::byte> bytes(std::size_t{64} << 10);
-        for (;;) {
+        /* An object that is being appended to outgrows a buffer of exactly its last size. */
+        for (std::size_t headroom = 0;; headroom = 2 * headroom + (64 << 10)) {
             try {
                 bytes.resize(get_into(bucket, key, bytes, options, stop).count);
                 return bytes;
             } catch (const Error &error) {
                 if (error.kind != TENFOUR_BUFFER_TOO_SMALL) throw;
-                bytes = std::vector<std::byte>(error.needed);
+                bytes = std::vector<std::byte>(error.needed + headroom);
             }
         }
     }
@@ -467,6 +502,32 @@ class Client {
         std::vector<Handle> handles;
         for (const tenfour_result *result : std::span(batch->results, batch->count)) handles.push_back(Handle(result->handle));
         return handles;
+    }
+
+    /* Appends to an object whose size is `offset`. The result's `size` is the next offset. */
+    Object append(const std::string &bucket, const std::string &key, std::uint64_t offset, std::span<const std::byte> data, const PutOptions &options = {},
+                  std::stop_token stop = {}) {
+        tenfour_object *object = nullptr;
+        const detail::Put put(options);
+        detail::check(tenfour_append_object(client_.get(), detail::text(bucket), detail::text(key), offset, data.data(), data.size(), &put.c, &object,
+                                            detail::Stoppable(stop)));
+        return detail::object(object);
+    }
+    Appender appender(const std::string &bucket, const std::string &key, const AppenderOptions &options = {}, std::stop_token stop = {}) {
+        std::vector<tenfour_header> headers;
+        for (const auto &[name, value] : options.headers) headers.push_back({detail::text(name), detail::text(value)});
+        const tenfour_appender_options c{sizeof c, headers.data(), headers.size(), options.offset.has_value(), options.offset.value_or(0), options.queue_bytes};
+        tenfour_appender *appender = nullptr;
+        detail::check(tenfour_appender_new(client_.get(), detail::text(bucket), detail::text(key), &c, &appender, detail::Stoppable(stop)));
+        return Appender(appender);
+    }
+    /* Reads from `offset` on, waiting for there to be any bytes. Returns their number, which is 0 only after the timeout. */
+    std::size_t read_beyond(const std::string &bucket, const std::string &key, std::uint64_t offset, std::span<std::byte> into,
+                            std::chrono::milliseconds timeout, std::stop_token stop = {}) {
+        std::size_t count = 0;
+        detail::check(tenfour_read_beyond(client_.get(), detail::text(bucket), detail::text(key), offset, into.data(), into.size(),
+                                          std::max<std::int64_t>(timeout.count(), 0), &count, detail::Stoppable(stop)));
+        return count;
     }
 
     Object head(const std::string &bucket, const std::string &key, const GetOptions &options = {}, std::stop_token stop = {}) {

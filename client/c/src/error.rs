@@ -23,6 +23,7 @@ pub enum ErrorKind {
     Cancelled = 13,
     Server = 14,
     Bug = 15,
+    InvalidWriteOffset = 16,
 }
 
 /// The error of a failed call.
@@ -138,6 +139,7 @@ fn error_kind_for_code(code: &str) -> ErrorKind {
         | "AccountProblem"
         | "ExpiredToken" => ErrorKind::AccessDenied,
         "PreconditionFailed" | "StaleHandle" => ErrorKind::PreconditionFailed,
+        "InvalidWriteOffset" => ErrorKind::InvalidWriteOffset,
         "BufferTooSmall" => ErrorKind::BufferTooSmall,
         "SlowDown" | "ServiceUnavailable" | "OperationAborted" | "RequestTimeout" => {
             ErrorKind::Busy
@@ -183,7 +185,7 @@ mod tests {
         assert_eq!(constant_count, ALL_KINDS.len());
     }
 
-    const ALL_KINDS: [ErrorKind; 15] = [
+    const ALL_KINDS: [ErrorKind; 16] = [
         ErrorKind::InvalidArgument,
         ErrorKind::InvalidRequest,
         ErrorKind::BufferTooSmall,
@@ -199,5 +201,6 @@ mod tests {
         ErrorKind::Cancelled,
         ErrorKind::Server,
         ErrorKind::Bug,
+        ErrorKind::InvalidWriteOffset,
     ];
 }

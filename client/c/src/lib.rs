@@ -15,6 +15,7 @@
 //!   (module `memory`).
 //! - Panics never unwind into C. They become errors.
 
+mod append;
 mod batches;
 mod call;
 mod client;

@@ -10,8 +10,8 @@ use crate::error::CallError;
 use crate::raw::{ArrayPtr, CStrPtr, OptionsStruct};
 use std::time::Duration;
 use tenfour_client::native::{
-    ClientConfig, Conditions, CustomerKey, ETag, Endpoint, From, GetOptions, Headers, ListOptions,
-    OpenOptions, Precondition, PutOptions, Range, Tag, parse_etag,
+    AppenderOptions, ClientConfig, Conditions, CustomerKey, ETag, Endpoint, From, GetOptions,
+    Headers, ListOptions, OpenOptions, Precondition, PutOptions, Range, Tag, parse_etag,
 };
 use tenfour_types::native::VersionSelector;
 
@@ -120,6 +120,21 @@ pub struct COpenOptions {
 
 // SAFETY: as above.
 unsafe impl OptionsStruct for COpenOptions {}
+
+/// Mirrors `tenfour_appender_options` in `tenfour.h`.
+#[repr(C)]
+#[derive(Clone, Copy)]
+pub struct CAppenderOptions {
+    struct_size: usize,
+    headers: ArrayPtr<CHeader>,
+    headers_count: usize,
+    has_offset: u8,
+    offset: u64,
+    queue_bytes: usize,
+}
+
+// SAFETY: as above.
+unsafe impl OptionsStruct for CAppenderOptions {}
 
 fn non_empty_env_var(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
@@ -237,20 +252,38 @@ fn parse_etag_condition(text: CStrPtr, option_name: &str) -> Result<Option<Tag>,
     }
 }
 
+fn parse_headers(c_headers: ArrayPtr<CHeader>, count: usize) -> Result<Headers, CallError> {
+    let mut headers = Vec::new();
+    for CHeader { name, value } in c_headers.to_vec(count, "headers")? {
+        let name = name.to_required_string("header name")?;
+        headers.push((
+            name.to_lowercase(),
+            value.to_required_string("header value")?,
+        ));
+    }
+    Ok(Headers(headers))
+}
+
+impl CAppenderOptions {
+    /// Converts to the SDK's options.
+    pub fn to_sdk_options(self) -> Result<AppenderOptions, CallError> {
+        Ok(AppenderOptions {
+            offset: (self.has_offset != 0 || self.offset != 0).then_some(self.offset),
+            headers: parse_headers(self.headers, self.headers_count)?,
+            queue_bytes: match self.queue_bytes {
+                0 => AppenderOptions::default().queue_bytes,
+                queue_bytes => queue_bytes,
+            },
+        })
+    }
+}
+
 impl CPutOptions {
     /// Converts to the SDK's options.
     pub fn to_sdk_options(self) -> Result<PutOptions, CallError> {
-        let mut headers = Vec::new();
-        for CHeader { name, value } in self.headers.to_vec(self.headers_count, "headers")? {
-            let name = name.to_required_string("header name")?;
-            headers.push((
-                name.to_lowercase(),
-                value.to_required_string("header value")?,
-            ));
-        }
         let precondition = parse_precondition(self.if_match, self.only_if_absent != 0)?;
         Ok(PutOptions {
-            headers: Headers(headers),
+            headers: parse_headers(self.headers, self.headers_count)?,
             precondition,
             ..PutOptions::default()
         })

@@ -135,11 +135,22 @@ pub fn stored_object_view(
     version_id: Option<&str>,
     transport: &str,
 ) -> ViewPtr<ObjectView> {
+    written_range_view(0, size, etag, version_id, transport)
+}
+
+/// Describes an object of `size` bytes, of which a call wrote those from `start` on.
+pub fn written_range_view(
+    start: u64,
+    size: u64,
+    etag: &str,
+    version_id: Option<&str>,
+    transport: &str,
+) -> ViewPtr<ObjectView> {
     let mut strings = StringArena::default();
     let view = ObjectView {
         size,
-        start: 0,
-        count: size,
+        start,
+        count: size - start,
         modified_ms: 0,
         etag: strings.add(etag),
         version_id: strings.add_optional(version_id),

@@ -1,4 +1,4 @@
-/* Checks batches and open objects against the gateway at argv[1]. check_sdks.py runs it. */
+/* Checks batches, appends and open objects against the gateway at argv[1]. check_sdks.py runs it. */
 #include <assert.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -44,6 +44,46 @@ static void check_batches(tenfour_client *client) {
     FAILS(tenfour_get_many(client, BUCKET, NULL, 1, into, 100, &batch, NULL), TENFOUR_INVALID_ARGUMENT);
     FAILS(tenfour_put_many(client, BUCKET, objects, 3, NULL, NULL), TENFOUR_INVALID_ARGUMENT);
     FAILS(tenfour_put_many(client, BUCKET, &(tenfour_put_item){"null", NULL, 1, NULL}, 1, &batch, NULL), TENFOUR_INVALID_ARGUMENT);
+}
+
+static void check_appends(tenfour_client *client) {
+    tenfour_appender *appender;
+    tenfour_object *object;
+    uint64_t end;
+    size_t count;
+    OK(tenfour_delete_object(client, BUCKET, "log", NULL, NULL));
+    OK(tenfour_append_object(client, BUCKET, "log", 0, data, 3, NULL, NULL, NULL));
+    OK(tenfour_append_object(client, BUCKET, "log", 3, data + 3, 7, NULL, &object, NULL));
+    assert(object->size == 10 && object->start == 3 && object->count == 7);
+    tenfour_object_free(object);
+    FAILS(tenfour_append_object(client, BUCKET, "log", 3, data, 1, NULL, NULL, NULL), TENFOUR_INVALID_WRITE_OFFSET);
+    OK(tenfour_read_beyond(client, BUCKET, "log", 10, into, sizeof into, 10, &count, NULL));
+    assert(count == 0);
+
+    tenfour_queue *queue = tenfour_queue_new();
+    tenfour_call *call = tenfour_call_queued(queue, NULL);
+    tenfour_error *error;
+    OK(tenfour_read_beyond(client, BUCKET, "log", 10, into, sizeof into, -1, &count, call));
+    OK(tenfour_appender_new(client, BUCKET, "log", NULL, &appender, NULL));
+    OK(tenfour_appender_append(appender, data + 10, SIZE - 10, &end, NULL));
+    OK(tenfour_appender_flush(appender, NULL));
+    assert(end == SIZE && tenfour_appender_end_offset(appender) == SIZE && tenfour_appender_durable_offset(appender) == SIZE);
+    assert(tenfour_queue_next(queue, -1, NULL, &error) && !error && count == SIZE - 10 && !memcmp(into, data + 10, count));
+    OK(tenfour_read_beyond(client, BUCKET, "log", SIZE, into, sizeof into, -1, &count, call));
+    assert(!tenfour_queue_next(queue, 20, NULL, &error));
+    tenfour_call_cancel(call);
+    assert(tenfour_queue_next(queue, -1, NULL, &error));
+    FAILS(error, TENFOUR_CANCELLED);
+    tenfour_call_free(call);
+    tenfour_queue_free(queue);
+
+    FAILS(tenfour_read_beyond(client, BUCKET, "log", 0, into, 0, 0, &count, NULL), TENFOUR_INVALID_ARGUMENT);
+    FAILS(tenfour_read_beyond(client, BUCKET, "log", 0, into, 1, 0, NULL, NULL), TENFOUR_INVALID_ARGUMENT);
+    FAILS(tenfour_appender_append(appender, NULL, 1, NULL, NULL), TENFOUR_INVALID_ARGUMENT);
+    FAILS(tenfour_appender_flush(NULL, NULL), TENFOUR_INVALID_ARGUMENT);
+    OK(tenfour_appender_close(appender, NULL));
+    FAILS(tenfour_appender_append(appender, data, 1, NULL, NULL), TENFOUR_INVALID_REQUEST);
+    tenfour_appender_free(appender);
 }
 
 /* Frees the client, to check what outlives it. */
@@ -106,6 +146,7 @@ int main(int count, char **arguments) {
     OK(tenfour_create_bucket(client, BUCKET, NULL));
     for (size_t index = 0; index < SIZE; index++) data[index] = (char)rand();
     check_batches(client);
+    check_appends(client);
     check_handles(client, options.http ? "unpinned" : strcmp(transport, "shm") ? "request" : "mapped");
     printf("passed over %s\n", transport);
 }

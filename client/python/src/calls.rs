@@ -238,7 +238,7 @@ impl ClientCore {
         result
     }
 
-    async fn prepare_put_body(&self, memory: PythonMemory) -> Result<Frozen, Error> {
+    pub async fn prepare_put_body(&self, memory: PythonMemory) -> Result<Frozen, Error> {
         let len = memory.bytes();
         if !self.uses_rdma_device().await? {
             return readable_slice(&self.client.adopt(memory), 0..len);

@@ -335,11 +335,7 @@ impl NativeClient {
         version: Option<&str>,
     ) -> PyResult<(Option<String>, bool)> {
         let core = self.core(py)?;
-        let precondition = match if_match {
-            None => Precondition::None,
-            Some("*") => Precondition::Present,
-            Some(text) => Precondition::Match(vec![parse_etag_argument(text)?]),
-        };
+        let precondition = parse_if_match(if_match)?;
         let delete_result = core.wait(py, || {
             core.client
                 .delete_version(bucket, key, version, &precondition)
@@ -568,6 +564,14 @@ fn to_read_result_tuple(read_result: ReadResult) -> ReadResultTuple {
         transport_info.carrier,
         transport_info.fabric,
     )
+}
+
+pub fn parse_if_match(if_match: Option<&str>) -> PyResult<Precondition> {
+    Ok(match if_match {
+        None => Precondition::None,
+        Some("*") => Precondition::Present,
+        Some(text) => Precondition::Match(vec![parse_etag_argument(text)?]),
+    })
 }
 
 fn parse_etag_argument(text: &str) -> PyResult<ETag> {

@@ -66,6 +66,7 @@ fn class_name_for_code(code: &str) -> &'static str {
         | "AccountProblem"
         | "ExpiredToken" => "AccessDenied",
         "PreconditionFailed" | "StaleHandle" => "PreconditionFailed",
+        "InvalidWriteOffset" => "InvalidWriteOffset",
         "BufferTooSmall" => "BufferTooSmall",
         "SlowDown" | "ServiceUnavailable" | "OperationAborted" | "RequestTimeout" => "Busy",
         "XAmzContentSHA256Mismatch" => "Corrupt",

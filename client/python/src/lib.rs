@@ -12,6 +12,7 @@
 //! - `waiting`: blocking until a call completes.
 //! - `batches`: multi-object calls.
 //! - `handles`: file-like reads.
+//! - `append`: appends and waiting reads.
 //!
 //! Invariants:
 //!
@@ -19,6 +20,7 @@
 //! - A Python object's memory stays pinned until no transfer can access it any more (see the
 //!   `memory` module).
 
+mod append;
 mod batches;
 mod calls;
 mod client;
@@ -63,6 +65,8 @@ fn transports() -> Vec<(String, Option<String>)> {
 /// The `tenfour._native` extension module.
 #[pymodule]
 mod _native {
+    #[pymodule_export]
+    use super::append::{NativeAppender, append_object, open_appender, read_beyond};
     #[pymodule_export]
     use super::batches::{get_many, get_many_into, put_many};
     #[pymodule_export]

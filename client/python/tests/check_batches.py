@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Batches and open objects against a real cluster, over every transport: the client, fsspec and safetensors.
+"""Batches, appends and open objects against a real cluster, over every transport: the client, fsspec and safetensors.
 
 usage: check_batches.py --tenfour PROGRAM [--native LIBRARY] [--only SUBSTRING]
 """
@@ -8,11 +8,15 @@ import argparse
 import asyncio
 import contextlib
 import gc
+import gzip
 import json
 import os
 import pickle
 import random
+import signal
+import subprocess
 import sys
+import threading
 from unittest import mock
 
 import fsspec
@@ -313,6 +317,152 @@ def fsspec_stores_files_that_report_an_exception(world):
         with files.open(f"{BUCKET}/report", "w") as report:
             report.write("failed")
     assert world.client.get_many(BUCKET, ["log", "report"]) == [b"failed"] * 2
+
+
+@check
+def appends_check_their_offset(world):
+    for name, client in world.clients.items():
+        key = f"append/{name}"
+        raises(tenfour.NotFound, client.append_object, BUCKET, key, 1, b"x")
+        assert client.read_beyond(BUCKET, key, 0, timeout=0) == b""
+        first = client.append_object(BUCKET, key, 0, b"one", metadata={"a": "b"})
+        second = client.append_object(BUCKET, key, first.size, np.frombuffer(DATA, np.uint32, 50_000), if_match=first.etag)
+        info = client.head_object(BUCKET, key)
+        assert (second.size, second.etag, second.transport, info.metadata) == (200_003, info.etag, name, {"a": "b"})
+        raises(tenfour.InvalidWriteOffset, client.append_object, BUCKET, key, 3, b"x")
+        raises(tenfour.PreconditionFailed, client.append_object, BUCKET, key, info.size, b"x", if_match=first.etag)
+        assert list(client.follow(BUCKET, key, 3, idle_timeout=0.02, max_bytes=150_000)) == [DATA[:150_000], DATA[150_000:200_000]]
+        assert raises(tenfour.InvalidRequest, client.read_beyond, BUCKET, key, info.size + 1).code == "InvalidRange"
+    raises(ValueError, client.append_object, BUCKET, key, -1, b"x")
+    raises(TypeError, client.append_object, BUCKET, key, 0, "text")
+    for options in {"timeout": -1}, {"timeout": float("nan")}, {"max_bytes": 0}:
+        raises(ValueError, client.read_beyond, BUCKET, key, 0, **options)
+
+
+@check
+def appenders_copy_records_and_are_fenced(world):
+    for name, client in world.clients.items():
+        key = f"appender/{name}"
+        record = bytearray()
+        with client.appender(BUCKET, key, queue_bytes=2000, metadata={"a": "b"}) as log:
+            for start in range(0, 10_000, 100):
+                record[:] = DATA[start : start + 100]
+                assert log.append(record) == log.end_offset == start + 100
+            assert is_let_go(record) and log.wait_durable(100) >= 100
+        assert log.durable_offset == 10_000 and client.head_object(BUCKET, key).metadata == {"a": "b"}
+        raises(tenfour.InvalidRequest, log.append, b"closed")
+        fenced = client.appender(BUCKET, key, offset=0)
+        fenced.append(b"late")
+        for call in fenced.flush, lambda: fenced.append(b"later"), fenced.close:
+            raises(tenfour.InvalidWriteOffset, call)
+        assert client.get_object(BUCKET, key) == DATA[:10_000]
+
+
+@check
+def ctrl_c_interrupts_waits_for_appends(world):
+    def interrupt(call, *arguments):
+        def call_with_timer():
+            threading.Timer(0.1, os.kill, (os.getpid(), signal.SIGINT)).start()
+            call(*arguments)
+
+        raises(KeyboardInterrupt, call_with_timer)
+
+    for client in world.clients.values():
+        interrupt(next, client.follow(BUCKET, "interrupted", idle_timeout=harness.PATIENCE_S))
+    with world.client.appender(BUCKET, "interrupted", queue_bytes=1) as log, Stopped(world.cluster.gateway()):
+        log.append(b"sent, ")
+        log.append(b"queued")
+        interrupt(log.append, b"blocked")
+        interrupt(log.flush)
+    for client in world.clients.values():
+        assert client.read_beyond(BUCKET, "interrupted", 0) == b"sent, queued"
+
+
+@check
+def get_object_reads_a_log_that_is_appended_to_between_requests(world):
+    client = world.client
+    client.put_object(BUCKET, "busy", DATA[:100_000])
+    stale_info = client.head_object(BUCKET, "busy")
+    client.append_object(BUCKET, "busy", 100_000, DATA[100_000:1_500_000])
+    with mock.patch.object(client, "_native", wraps=client._native) as native, mock.patch.object(client, "head_object", return_value=stale_info):
+        native.get.side_effect = tenfour.PreconditionFailed("the ETag changed")
+        assert client.get_object(BUCKET, "busy") == DATA[:1_500_000]
+        assert client.get_object(BUCKET, "busy", start=5, stop=90_000) == DATA[5:90_000]
+
+
+@check
+def async_followers_do_not_block_appends_or_closing(world):
+    async def follow(client):
+        received = b""
+        async for chunk in client.follow(BUCKET, "async-log"):
+            received += chunk
+            if len(received) == 100:
+                return received
+
+    async def run():
+        async with asyncio.timeout(harness.PATIENCE_S), await tenfour.AsyncClient.connect(**world.options, calls=3) as client:
+            followers = asyncio.gather(*(follow(client) for _ in range(4)))
+            cancelled, abandoned = (asyncio.create_task(client.read_beyond(BUCKET, "never", 0)) for _ in range(2))
+            assert (await client.append_object(BUCKET, "async-log", 0, b"\0")).size == 1
+            async with await client.appender(BUCKET, "async-log") as log:
+                offsets = await asyncio.gather(*(log.append(bytes([number])) for number in range(1, 100)), log.flush())
+                assert offsets == [*range(2, 101), 100] and log.durable_offset == 100
+            assert await followers == [bytes(range(100))] * 4
+            cancelled.cancel()
+        errors = await asyncio.gather(cancelled, abandoned, return_exceptions=True)
+        assert [type(error) for error in errors] == [asyncio.CancelledError, tenfour.InvalidRequest]
+
+    asyncio.run(run())
+
+
+@check
+def fsspec_appends_like_a_local_file(world):
+    files = world.files
+    path = f"{BUCKET}/appended"
+    for _ in range(2):
+        files.open(path, "ab").close()
+        assert files.cat_file(path) == b""
+    with contextlib.suppress(ZeroDivisionError), fsspec.open(f"tenfour://{path}", "a", **world.options) as text:
+        print("one", file=text, flush=True)
+        assert files.cat_file(path) == b"one\n"
+        print("two", file=text)
+        raise ZeroDivisionError
+    fenced = files.open(path, "ab")
+    with files.open(path, "ab", block_size=1000) as file:
+        file.write(DATA[:1000])
+        assert file.tell() == files.size(path) == 1008
+    fenced.write(b"late")
+    raises(OSError, fenced.flush)
+    assert fenced.closed and files.cat_file(path) == b"one\ntwo\n" + DATA[:1000]
+    for member in "one", "two":
+        with fsspec.open(f"tenfour://{path}.gz", "at", compression="gzip", **world.options) as text:
+            text.write(member)
+    assert gzip.decompress(files.cat_file(f"{path}.gz")) == b"onetwo"
+    raises(FileNotFoundError, files.open, "no-bucket/log", "ab")
+    with files.transaction:
+        raises(NotImplementedError, files.open, path, "ab")
+
+
+@check
+def appends_keep_the_encryption(world):
+    for number, encryption in enumerate(["AES256", tenfour.KmsKey("default", {"a": "b"})]):
+        key = f"encrypted-log/{number}"
+        world.client.append_object(BUCKET, key, 0, b"1", encryption=encryption)
+        with world.client.appender(BUCKET, key, encryption=encryption, queue_bytes=1) as log:
+            log.append(b"2")
+            log.append(b"3")
+        with world.files.open(f"{BUCKET}/{key}", "ab") as file:
+            file.write(b"4")
+        assert world.client.read_beyond(BUCKET, key, 1) == b"234" and world.client.head_object(BUCKET, key).encryption
+
+
+@check
+def log_example_appends_and_follows(world):
+    keys = world.cluster.keys
+    environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path), "AWS_ACCESS_KEY_ID": keys["access_key"], "AWS_SECRET_ACCESS_KEY": keys["secret_key"]}
+    for address in world.cluster.endpoints["tcp"], world.cluster.http:
+        command = [sys.executable, harness.SOURCES.parents[1] / "examples" / "log.py", address]
+        assert "followed 1000 readings with a mean of 22.0" in subprocess.check_output(command, env=environment, text=True, timeout=harness.PATIENCE_S)
 
 
 @check

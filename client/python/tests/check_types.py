@@ -52,3 +52,11 @@ def results(client: tenfour.Client) -> list[str]:
     whole: bytes = client.get_object("b", "k", start=-5)
     names: list[str] = [bucket.name for bucket in client.list_buckets()]
     return names + [entry.key for entry in client.list_objects("b")] + [whole.hex()]
+
+
+async def appends(client: tenfour.Client, async_client: tenfour.AsyncClient) -> list[bytes]:
+    appended: tenfour.Appended = await async_client.append_object("b", "k", 0, b"x")
+    with client.appender("b", "k", offset=appended.size) as log:
+        log.wait_durable(log.append(np.arange(3)))
+        log.append("text")  # type: ignore[arg-type]
+    return [*client.follow("b", "k")] + [chunk async for chunk in async_client.follow("b", "k")]

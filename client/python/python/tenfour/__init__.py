@@ -13,8 +13,9 @@ b'hello'
 A client is thread-safe. Calls release the GIL while they wait, and Ctrl-C interrupts them.
 """
 
-from ._async import AsyncClient, AsyncObjectHandle
-from ._client import BatchRead, Bucket, Client, ItemRead, Listing, ObjectInfo, Read, Stored, Version
+from ._appender import Appender
+from ._async import AsyncAppender, AsyncClient, AsyncObjectHandle
+from ._client import Appended, BatchRead, Bucket, Client, ItemRead, Listing, ObjectInfo, Read, Stored, Version
 from ._encryption import KmsKey
 from ._handle import ObjectHandle
 from ._native import set_timeout_scale
@@ -26,6 +27,7 @@ from .errors import (
     Corrupt,
     Error,
     InvalidRequest,
+    InvalidWriteOffset,
     NotFound,
     OutcomeUnknown,
     PreconditionFailed,
@@ -35,6 +37,9 @@ from .errors import (
 
 __all__ = [
     "AccessDenied",
+    "Appended",
+    "Appender",
+    "AsyncAppender",
     "AsyncClient",
     "AsyncObjectHandle",
     "BatchRead",
@@ -45,6 +50,7 @@ __all__ = [
     "Corrupt",
     "Error",
     "InvalidRequest",
+    "InvalidWriteOffset",
     "ItemRead",
     "KmsKey",
     "Listing",

@@ -4,23 +4,26 @@ from __future__ import annotations
 
 import asyncio
 import functools
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 from types import TracebackType
 from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, Unpack, overload
 
+from ._appender import Appender
 from ._client import PAGE_KEYS, Client, Item, Listing, Objects, PutManyOptions, Stored, Version
+from ._encryption import Encryption
 from ._handle import ObjectHandle, ReadMode
 from ._native import Cancellation
-from .errors import Error, OutcomeUnknown
+from .errors import Error, InvalidRequest, OutcomeUnknown
 
-__all__ = ["AsyncClient", "AsyncObjectHandle"]
+__all__ = ["AsyncAppender", "AsyncClient", "AsyncObjectHandle"]
 
 P = ParamSpec("P")
 T = TypeVar("T")
 # Seconds that a cancelled read into the caller's memory may take to finish. After that, the shared connection is closed to stop it.
 INTO_MEMORY_S = 5.0
+WAITING_READS_MAX = 1024
 
 
 def _awaited(
@@ -43,11 +46,14 @@ class AsyncClient:
     error's ``__cause__`` is :class:`tenfour.OutcomeUnknown`: the change was applied either completely or not at all.
 
     At most ``calls`` calls run concurrently. The others wait, and have no effect if they are cancelled while waiting.
+    Waiting reads do not count: up to 1,024 of them run on threads of their own.
     """
 
     def __init__(self, client: Client, *, calls: int = 64) -> None:
         self.client = client
         self._threads = ThreadPoolExecutor(calls, "tenfour-async")
+        self._waiting_read_threads = ThreadPoolExecutor(WAITING_READS_MAX, "tenfour-follow")
+        self._waiting_reads: set[Cancellation] = set()
 
     @classmethod
     async def connect(cls, *arguments: Any, calls: int = 64, **named: Any) -> AsyncClient:
@@ -59,6 +65,7 @@ class AsyncClient:
     list_buckets = _awaited(Client.list_buckets)
     put_object = _awaited(Client.put_object, changes=True)
     put_object_numpy = _awaited(Client.put_object_numpy, changes=True)
+    append_object = _awaited(Client.append_object, changes=True)
     get_object = _awaited(Client.get_object)
     get_object_into = _awaited(Client.get_object_into, ends_within=INTO_MEMORY_S)
     get_object_numpy = _awaited(Client.get_object_numpy, ends_within=INTO_MEMORY_S)
@@ -105,6 +112,47 @@ class AsyncClient:
         handles = await self._run(lambda: self.client.open_prefix(bucket, prefix, one_sided=one_sided), False, 0.0)
         return [AsyncObjectHandle(self, handle) for handle in handles]
 
+    async def appender(
+        self,
+        bucket: str,
+        key: str,
+        *,
+        offset: int | None = None,
+        queue_bytes: int = 4 << 20,
+        metadata: Mapping[str, str] | None = None,
+        content_type: str | None = None,
+        headers: Mapping[str, str] | None = None,
+        encryption: Encryption | None = None,
+    ) -> AsyncAppender:
+        """See :meth:`tenfour.Client.appender`."""
+
+        def open_appender() -> Appender:
+            return self.client.appender(
+                bucket, key, offset=offset, queue_bytes=queue_bytes, metadata=metadata, content_type=content_type, headers=headers, encryption=encryption
+            )
+
+        return AsyncAppender(self, await self._run(open_appender, False, 0.0))
+
+    async def read_beyond(self, bucket: str, key: str, offset: int, *, timeout: float | None = None, max_bytes: int = 8 << 20) -> bytes:
+        """Like :meth:`tenfour.Client.read_beyond`, but :meth:`aclose` ends the wait with :class:`tenfour.InvalidRequest`."""
+        read = functools.partial(self.client.read_beyond, bucket, key, offset, timeout=timeout, max_bytes=max_bytes)
+        cancellation = Cancellation()
+        self._waiting_reads.add(cancellation)
+        try:
+            return await asyncio.wrap_future(self._waiting_read_threads.submit(cancellation.run, read))
+        except InterruptedError:
+            raise InvalidRequest("this client is closed") from None
+        finally:
+            # The read uses none of the caller's memory, so a cancelled task need not wait for its thread.
+            cancellation.cancel()
+            self._waiting_reads.remove(cancellation)
+
+    async def follow(self, bucket: str, key: str, offset: int = 0, *, idle_timeout: float | None = None, max_bytes: int = 8 << 20) -> AsyncIterator[bytes]:
+        """Like :meth:`tenfour.Client.follow`, for ``async for``."""
+        while chunk := await self.read_beyond(bucket, key, offset, timeout=idle_timeout, max_bytes=max_bytes):
+            offset += len(chunk)
+            yield chunk
+
     def list_objects(
         self, bucket: str, prefix: str = "", *, delimiter: str = "", start_after: str | None = None
     ) -> AsyncIterator[Listing]:
@@ -150,7 +198,11 @@ class AsyncClient:
             raise
 
     async def aclose(self) -> None:
-        """Waits for the calls in progress, then stops the threads and closes the connection."""
+        """Ends waiting reads and waits for the other calls in progress, then stops the threads and closes the connection."""
+        self._waiting_read_threads.shutdown(wait=False)
+        for cancellation in self._waiting_reads:
+            cancellation.cancel()
+        await asyncio.to_thread(self._waiting_read_threads.shutdown)
         await asyncio.to_thread(self._threads.shutdown)
         await asyncio.to_thread(self.client.close)
 
@@ -191,6 +243,51 @@ class AsyncObjectHandle:
         await asyncio.to_thread(self.handle.close)
 
     async def __aenter__(self) -> AsyncObjectHandle:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.aclose()
+
+
+class AsyncAppender:
+    """The methods of a :class:`tenfour.Appender` as coroutines. ``appender`` is the wrapped appender.
+
+    Records are queued in the order in which their calls start. After a cancelled ``append``, ``end_offset`` shows whether its record was queued.
+    """
+
+    def __init__(self, client: AsyncClient, appender: Appender) -> None:
+        self._client = client
+        # The lock is fair, whereas worker threads may overtake each other.
+        self._order = asyncio.Lock()
+        self.appender = appender
+        self.bucket = appender.bucket
+        self.key = appender.key
+
+    @property
+    def end_offset(self) -> int:
+        return self.appender.end_offset
+
+    @property
+    def durable_offset(self) -> int:
+        return self.appender.durable_offset
+
+    async def append(self, record: Any) -> int:
+        async with self._order:
+            return await self._client._run(lambda: self.appender.append(record), True, 0.0)
+
+    async def wait_durable(self, offset: int) -> int:
+        return await self._client._run(lambda: self.appender.wait_durable(offset), True, 0.0)
+
+    async def flush(self) -> int:
+        async with self._order:
+            end_offset = self.end_offset
+        return await self.wait_durable(end_offset)
+
+    async def aclose(self) -> None:
+        async with self._order:
+            await self._client._run(self.appender.close, True, 0.0)
+
+    async def __aenter__(self) -> AsyncAppender:
         return self
 
     async def __aexit__(self, *_: object) -> None:

@@ -16,10 +16,11 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeAlias, TypedDict, TypeVar, Unpack, overload
 
 from . import _native, _numpy
+from ._appender import Appender, check_at_least
 from ._encryption import METHOD, Encryption, headers_of
 from ._handle import ObjectHandle
 from ._native import NativeClient, NativeHandle
-from .errors import Error, PreconditionFailed, Unreachable
+from .errors import BufferTooSmall, Error, PreconditionFailed, Unreachable
 
 if TYPE_CHECKING:
     import numpy
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
     # Type checkers provide this module; the standard library has Buffer only from Python 3.12.
     from typing_extensions import Buffer
 
-__all__ = ["BatchRead", "Bucket", "Client", "ItemRead", "Listing", "ObjectInfo", "Read", "Stored", "Version"]
+__all__ = ["Appended", "BatchRead", "Bucket", "Client", "ItemRead", "Listing", "ObjectInfo", "Read", "Stored", "Version"]
 
 META = "x-amz-meta-"
 VERSION_ID = "x-amz-version-id"
@@ -141,6 +142,17 @@ class Stored:
     fabric: str
     version_id: str | None = None
     """The new version's id, or ``None`` if the bucket is not versioned."""
+
+
+@dataclass(frozen=True)
+class Appended:
+    """The result of :meth:`Client.append_object`. The data is durable and visible."""
+
+    size: int
+    """The object's new size, which is the offset for the next append."""
+    etag: str
+    transport: str
+    fabric: str
 
 
 @dataclass(frozen=True)
@@ -369,9 +381,27 @@ class Client:
         """
 
         def read(start: int, stop: int | None, if_match: str | None) -> bytes:
-            return self._native.get(bucket, key, start, stop, if_match, version_id)[0]
+            try:
+                return self._native.get(bucket, key, start, stop, if_match, version_id)[0]
+            except PreconditionFailed:
+                if if_match or version_id:
+                    raise
+            return self._get_growing(bucket, key, start, stop)
 
         return self._read_part(bucket, key, (start, stop), if_match, version_id, read)
+
+    def _get_growing(self, bucket: str, key: str, start: int, stop: int | None) -> bytes:
+        """Reads an object that changes between any two requests, such as a busy log, with one GET into a buffer that allows for growth."""
+        for attempt in range(REPLACED_MAX + 1):
+            size_max = self.head_object(bucket, key).size + (1 << 20) * 4**attempt
+            buffer = bytearray(len(range(size_max)[start:stop]))
+            try:
+                count, _ = self._native.get_into(bucket, key, buffer, start, stop, None, None)
+                return bytes(memoryview(buffer)[:count])
+            except BufferTooSmall:
+                if attempt == REPLACED_MAX:
+                    raise
+        raise AssertionError("the last attempt returns or raises")
 
     def get_object_into(
         self,
@@ -563,6 +593,67 @@ class Client:
     def open_prefix(self, bucket: str, prefix: str = "", *, one_sided: bool = False) -> list[ObjectHandle]:
         """Opens all objects whose keys start with ``prefix``, in key order."""
         return [_to_handle(handle) for handle in _native.open_prefix(self._native, bucket, prefix, one_sided)]
+
+    def append_object(
+        self,
+        bucket: str,
+        key: str,
+        offset: int,
+        data: Buffer | Array | DeviceArray,
+        *,
+        if_match: str | None = None,
+        metadata: Mapping[str, str] | None = None,
+        content_type: str | None = None,
+        headers: Mapping[str, str] | None = None,
+        encryption: Encryption | None = None,
+    ) -> Appended:
+        """Appends up to 5 GiB from host memory to an object whose size is ``offset``, or raises :class:`tenfour.InvalidWriteOffset`.
+
+        Offset 0 creates a missing object. The client's retries never duplicate the data. The bucket must not be versioned.
+
+        The options are those of :meth:`put_object`. An existing object rejects ``metadata``, and headers or encryption that differ from its own.
+        """
+        check_at_least("offset", offset, 0)
+        stored_headers = _stored_headers(metadata, content_type, headers, encryption)
+        return Appended(*_native.append_object(self._native, bucket, key, offset, _numpy.as_memory(data), stored_headers, if_match))
+
+    def appender(
+        self,
+        bucket: str,
+        key: str,
+        *,
+        offset: int | None = None,
+        queue_bytes: int = 4 << 20,
+        metadata: Mapping[str, str] | None = None,
+        content_type: str | None = None,
+        headers: Mapping[str, str] | None = None,
+        encryption: Encryption | None = None,
+    ) -> Appender:
+        """Opens a stream of appends, with options as for :meth:`append_object`. Opening changes nothing: the first record creates a missing object.
+
+        :param offset: The offset of the first record. Defaults to the object's size, or 0 if it is missing.
+        :param queue_bytes: How much may be queued behind the request in flight, up to 1 GiB. A larger record is accepted once the queue is empty.
+        """
+        check_at_least("offset", offset or 0, 0)
+        check_at_least("queue_bytes", queue_bytes, 1)
+        stored_headers = _stored_headers(metadata, content_type, headers, encryption)
+        return Appender(_native.open_appender(self._native, bucket, key, offset, stored_headers, queue_bytes), bucket, key)
+
+    def read_beyond(self, bucket: str, key: str, offset: int, *, timeout: float | None = None, max_bytes: int = 8 << 20) -> bytes:
+        """Returns up to ``max_bytes`` from ``offset`` on, waiting for there to be any. The result is empty only after ``timeout`` seconds.
+
+        The data may end before the object does, or within a record. At offset 0, the call also waits for a missing object. If the object is shorter
+        than ``offset``, it raises :class:`tenfour.InvalidRequest` with the code ``InvalidRange``. Closing the client does not end the wait.
+        """
+        check_at_least("offset", offset, 0)
+        check_at_least("max_bytes", max_bytes, 1)
+        return _native.read_beyond(self._native, bucket, key, offset, max_bytes, timeout)
+
+    def follow(self, bucket: str, key: str, offset: int = 0, *, idle_timeout: float | None = None, max_bytes: int = 8 << 20) -> Iterator[bytes]:
+        """Yields the results of consecutive :meth:`read_beyond` calls, like ``tail -f``. Ends once nothing has arrived for ``idle_timeout`` seconds."""
+        while chunk := self.read_beyond(bucket, key, offset, timeout=idle_timeout, max_bytes=max_bytes):
+            offset += len(chunk)
+            yield chunk
 
     def head_object(self, bucket: str, key: str, *, version_id: str | None = None) -> ObjectInfo:
         """Returns the metadata of an object, or of one of its versions."""

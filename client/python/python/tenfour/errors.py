@@ -12,6 +12,7 @@ __all__ = [
     "Corrupt",
     "Error",
     "InvalidRequest",
+    "InvalidWriteOffset",
     "NotFound",
     "OutcomeUnknown",
     "PreconditionFailed",
@@ -50,6 +51,10 @@ class PreconditionFailed(Error):
 
 class InvalidRequest(Error):
     """The request or the client's configuration is invalid, for example a range outside the object."""
+
+
+class InvalidWriteOffset(InvalidRequest):
+    """The offset of an append is not the object's size, for example because another writer has appended first."""
 
 
 class BufferTooSmall(InvalidRequest, ValueError):

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import dis
 import inspect
+import io
 import mmap
 import os
 import sys
@@ -28,7 +29,8 @@ from fsspec.spec import (  # type: ignore[import-not-found, import-untyped, unus
 )
 
 from ._client import Client, ObjectInfo
-from .errors import AccessDenied, Error, NotFound, PreconditionFailed
+from ._encryption import METHOD
+from .errors import AccessDenied, Error, InvalidWriteOffset, NotFound, PreconditionFailed
 
 __all__ = ["TenfourFileSystem"]
 
@@ -243,9 +245,11 @@ class TenfourFileSystem(AbstractFileSystem):  # type: ignore[misc, unused-ignore
                         raise OSError(f"{path} is not empty") from error
                     raise
 
-    def _open(self, path: str, mode: str = "rb", block_size: int | None = None, **options: Any) -> File:
+    def _open(self, path: str, mode: str = "rb", block_size: int | None = None, **options: Any) -> File | AppendFile:
         if mode == "ab":
-            raise NotImplementedError("appending is not supported: rewrite the whole object")
+            if not options.get("autocommit", True):
+                raise NotImplementedError(f"cannot append to {path} in a transaction: an append cannot be rolled back")
+            return AppendFile(self, path, block_size or "default", **options)
         return File(self, path, mode, block_size or "default", **options)
 
 
@@ -279,7 +283,7 @@ class File(AbstractBufferedFile):  # type: ignore[misc, unused-ignore]
         try:
             return self.fs._read(bucket, key, start, end, self.details["ETag"])
         except PreconditionFailed as error:
-            raise OSError(f"{self.path} was replaced while it was read") from error
+            raise OSError(f"{self.path} was replaced or appended to while it was read") from error
 
     def _initiate_upload(self) -> None:
         self._spool = tempfile.SpooledTemporaryFile(IN_MEMORY_BYTES)
@@ -312,6 +316,51 @@ class File(AbstractBufferedFile):  # type: ignore[misc, unused-ignore]
         self._is_discarded = self.closed = True
         if hasattr(self, "_spool"):
             self._spool.close()
+
+
+class AppendFile(AbstractBufferedFile):  # type: ignore[misc, unused-ignore]
+    """Appends to an object whenever a block is full, on ``flush`` and on ``close``. A failed append closes the file.
+
+    As with a local file, a missing object is created, and what was written is kept even if the ``with`` block raises.
+    """
+
+    fs: TenfourFileSystem
+    buffer: io.BytesIO
+    # The base class would hash the object's metadata, which changes.
+    __hash__ = object.__hash__
+
+    def __init__(self, fs: TenfourFileSystem, path: str, block_size: int | str, **options: Any) -> None:
+        self._bucket, self._key = fs._split_path(path)
+        if not self._key:
+            raise IsADirectoryError(path)
+        self._encryption_headers: dict[str, str] = {}
+        with _file_errors(path):
+            try:
+                info = fs.client.head_object(self._bucket, self._key)
+                size = info.size
+                # An append must request the object's encryption, which may differ from the bucket's default.
+                self._encryption_headers = {name: value for name, value in info.headers.items() if name in (METHOD, f"{METHOD}-aws-kms-key-id")}
+            except NotFound:
+                size = fs.client.append_object(self._bucket, self._key, 0, b"").size
+        super().__init__(fs, path, "ab", block_size, **options)
+        self.loc = size
+
+    def flush(self, force: bool = False) -> None:
+        """Makes all written data durable and visible, even if it is less than a block."""
+        if self.closed:
+            raise ValueError("I/O operation on closed file")
+        data = self.buffer.getvalue()
+        if not data:
+            return
+        self.buffer = io.BytesIO()
+        try:
+            with _file_errors(self.path):
+                self.fs.client.append_object(self._bucket, self._key, self.loc - len(data), data, headers=self._encryption_headers)
+        except BaseException as error:
+            self.close()
+            if isinstance(error, InvalidWriteOffset):
+                raise OSError(f"failed to append to {self.path}: another writer has changed it") from error
+            raise
 
 
 def _directory_details(name: str) -> Details:
