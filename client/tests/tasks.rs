@@ -6,9 +6,10 @@
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::path::Path;
+use std::time::Duration;
 use tenfour_client::native::{
-    Client, ClientConfig, CompleteOptions, DeviceRegion, GetOptions, Headers, ListOptions,
-    OpenOptions, Precondition, PutOptions,
+    AppenderOptions, Client, ClientConfig, CompleteOptions, DeviceRegion, GetOptions, Headers,
+    ListOptions, OpenOptions, Precondition, PutOptions,
 };
 
 fn assert_spawnable(_: impl Future<Output = ()> + Send + 'static) {}
@@ -26,6 +27,24 @@ fn assert_every_call_is_spawnable(client: &Client, device_region: &DeviceRegion)
         client.list_buckets().await.unwrap();
         client.delete_bucket("b").await.unwrap();
         client.disconnect().await;
+    });
+    let client = clone_client();
+    assert_spawnable(async move {
+        let body = client.buffer(1).await.unwrap().freeze();
+        client
+            .append_object("b", "k", 0, &body, &PutOptions::default())
+            .await
+            .unwrap();
+        let options = AppenderOptions::default();
+        let appender = client.appender("b", "k", &options).await.unwrap();
+        let end = appender.append(b"record").await.unwrap();
+        appender.wait_durable(end).await.unwrap();
+        appender.flush().await.unwrap();
+        appender.close().await.unwrap();
+        client
+            .read_beyond("b", "k", 0, 1, Duration::ZERO)
+            .await
+            .unwrap();
     });
     let client = clone_client();
     assert_spawnable(async move {

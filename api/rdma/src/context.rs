@@ -29,7 +29,7 @@ use tenfour_ops::{Backend, now_ms};
 use tenfour_outbound::percent::percent_encode;
 use tenfour_rdma::{Buffer, Frozen, Remote};
 use tenfour_types::native::{self, Operation, Request, Response, ToClient, VersionSelector};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{Semaphore, mpsc, watch};
 
 /// State shared by all sessions of a server.
 pub(super) struct ServerState {
@@ -66,6 +66,7 @@ pub(super) struct SessionContext {
     /// (follow-ups), the value is the queue for them.
     pub(super) in_flight_requests: Mutex<HashMap<u32, Option<FollowUpSender>>>,
     pub(super) user_connection: UserConnection,
+    pub(super) is_stopping: watch::Sender<bool>,
 }
 
 /// A request slot that holds a request. A slot is a gateway buffer that the client may write
@@ -88,6 +89,8 @@ pub(super) struct RequestState {
     pub(super) customer_key: Option<CustomerKey>,
     pub(super) wants_fast_etag: bool,
     pub(super) is_digest_last: bool,
+    /// How long a read may wait for the object to grow.
+    pub(super) wait_timeout: Duration,
     /// The transports that carried the object's shards to or from the storage nodes.
     pub(super) transports: TransportSet,
     pub(super) started_at: Instant,
@@ -117,6 +120,7 @@ impl RequestState {
             customer_key: None,
             wants_fast_etag: false,
             is_digest_last: false,
+            wait_timeout: Duration::ZERO,
             transports: TransportSet::default(),
             started_at: Instant::now(),
             audit: AuditInfo::default(),

@@ -44,6 +44,8 @@ struct CopyKey {
     bucket: BucketId,
     object_key: String,
     manifest_version: CommandId,
+    /// An append changes the size, but not `manifest_version`.
+    size: u64,
 }
 
 pub(super) struct ObjectCopies {
@@ -111,6 +113,7 @@ impl ObjectCopies {
             bucket: version.bucket_id,
             object_key: version.key.to_string(),
             manifest_version: version.manifest.version,
+            size: version.manifest.size,
         };
         let size = version.manifest.size as usize;
         let table_bytes = BlockChecksumKind::Crc64.table_bytes(size)

@@ -1,5 +1,6 @@
 //! Object operations over RDMA: put, get, head and delete.
 
+use crate::append::take_append_request;
 use crate::body::{ExpectedDigests, IncomingBody};
 use crate::context::{FinalWrite, RequestState, SessionContext};
 use crate::digest::Digester;
@@ -228,7 +229,11 @@ impl SessionContext {
                     .await?;
                 pinned_version.read(backend, &read_request).await?
             }
-            _ => read_request.head(backend, access, &key).await?,
+            _ => {
+                self.wait_before_read(access, &key, &read_request, state.wait_timeout)
+                    .await?;
+                read_request.head(backend, access, &key).await?
+            }
         };
         match outcome {
             ReadOutcome::NotModified(object_metadata) => Ok(Response::NotModified {
@@ -317,7 +322,11 @@ impl SessionContext {
                     .await?;
                 pinned_version.read(backend, &read_request).await?
             }
-            _ => read_request.get(backend, access, &key).await?,
+            _ => {
+                self.wait_before_read(access, &key, &read_request, state.wait_timeout)
+                    .await?;
+                read_request.get(backend, access, &key).await?
+            }
         };
         let (requested_range, open_object) = match outcome {
             ReadOutcome::NotModified(object_metadata) => {
@@ -390,14 +399,24 @@ impl SessionContext {
         let access = encryption::with_customer_key_conditions(access, state.customer_key.as_ref());
         let requested_encryption =
             encryption::take_requested_encryption(&mut headers, state.customer_key.take())?;
+        let append_request = take_append_request(&mut headers, &content)?;
+        if append_request.is_some() && state.item_body.is_some() {
+            let message = "An item of a PutMany request cannot append. Send it as a single PUT.";
+            return Err(Rejection::new("InvalidArgument", message));
+        }
         let mut headers = validate_headers(headers)?;
         let precondition = from_wire_precondition(wire_precondition);
         let access = &access.with_condition_keys(condition_keys::from_precondition(&precondition));
         retention::validate_lock_headers(&*self.server.backend, access, &headers).await?;
-        let write_encryption =
-            WriteEncryption::new(&*self.server.backend, access, requested_encryption).await?;
-        write_encryption.add_to_headers(&mut headers);
         let key = object_key(key)?;
+        let backend = &*self.server.backend;
+        let write_encryption = match append_request {
+            Some(_) => {
+                WriteEncryption::for_append(backend, access, &key, requested_encryption).await?
+            }
+            None => WriteEncryption::new(backend, access, requested_encryption).await?,
+        };
+        write_encryption.add_to_headers(&mut headers);
         let access = &reading::with_precondition_permission(
             &*self.server.backend,
             access,
@@ -405,10 +424,18 @@ impl SessionContext {
             &precondition,
         )
         .await?;
-        let destination = WriteDestination::Object {
-            key,
-            headers,
-            precondition,
+        let destination = match append_request {
+            Some(request) => WriteDestination::Append {
+                key,
+                headers,
+                precondition,
+                request,
+            },
+            None => WriteDestination::Object {
+                key,
+                headers,
+                precondition,
+            },
         };
         if let VersionSelector::Id(_) = version_selector {
             let message = "A PUT creates a new version and cannot specify a version id.";

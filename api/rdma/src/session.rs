@@ -11,6 +11,7 @@
 //! A frame that is out of sequence or violates the protocol can only come from an impostor or a
 //! faulty client. Such a frame ends the session without a response.
 
+use crate::append::validate_wait;
 use crate::channel::MessageSender;
 use crate::context::{FinalWrite, OccupiedSlot, RequestState, ServerState, SessionContext};
 use crate::direct::DirectSession;
@@ -68,7 +69,6 @@ pub(super) struct ClientSession {
     client: AuthenticatedClient,
     frame_verifier: FrameVerifier,
     request_tasks: JoinSet<()>,
-    is_stopping: bool,
     /// Whether the client was sent the capabilities.
     has_capabilities: bool,
 }
@@ -177,6 +177,7 @@ impl ClientSession {
             handles: HandleTable::default(),
             in_flight_requests: Mutex::default(),
             user_connection,
+            is_stopping: watch::Sender::new(false),
         };
         let frame_verifier = FrameVerifier::new(session_keys.to_gateway);
         let context = Arc::new(context);
@@ -185,7 +186,6 @@ impl ClientSession {
             client,
             frame_verifier,
             request_tasks: JoinSet::new(),
-            is_stopping: false,
             has_capabilities,
         })
     }
@@ -261,20 +261,24 @@ impl ClientSession {
                 }
                 () = &mut session_lifetime_timer => Err(SessionEndReason::TerminatedByGateway(Rejection::new("ExpiredToken", "The session has reached its maximum age. Reconnect."))),
                 () = &mut credential_expiry_timer => Err(SessionEndReason::TerminatedByGateway(expired_token_error())),
-                () = wait_for_stop(&mut stop_receiver), if !self.is_stopping => {
-                    self.is_stopping = true;
+                () = wait_for_stop(&mut stop_receiver), if !self.is_stopping() => {
+                    self.context.is_stopping.send_replace(true);
                     shutdown_timer.as_mut().reset(tokio::time::Instant::now() + self.context.server.shutdown_timeout.scaled());
                     Ok(())
                 }
-                () = &mut shutdown_timer, if self.is_stopping => Err(SessionEndReason::TerminatedByGateway(shutting_down_error())),
+                () = &mut shutdown_timer, if self.is_stopping() => Err(SessionEndReason::TerminatedByGateway(shutting_down_error())),
             };
             if let Err(end_reason) = result {
                 return end_reason;
             }
-            if self.is_stopping && self.request_tasks.is_empty() {
+            if self.is_stopping() && self.request_tasks.is_empty() {
                 return SessionEndReason::TerminatedByGateway(shutting_down_error());
             }
         }
+    }
+
+    fn is_stopping(&self) -> bool {
+        *self.context.is_stopping.borrow()
     }
 
     /// Fails, which ends the session, if the client's credentials are no longer valid.
@@ -482,7 +486,7 @@ impl ClientSession {
         self.register_request(request_id, follow_up_sender)?;
         self.context.close_handle_if_requested(&request);
         let context = self.context.clone();
-        let is_stopping = self.is_stopping;
+        let is_stopping = self.is_stopping();
         let task = async move {
             let mut state = RequestState {
                 follow_ups: follow_up_receiver,
@@ -518,6 +522,10 @@ impl ClientSession {
             }
             state.wants_fast_etag = options.flags & RequestOptions::FAST_ETAG != 0;
             state.is_digest_last = options.flags & RequestOptions::DIGEST_LAST != 0;
+            match validate_wait(&request, options.wait_ms) {
+                Ok(wait_timeout) => state.wait_timeout = wait_timeout,
+                Err(error) => return context.finish_request(state, Err(error), None).await,
+            }
             match context.validate_customer_key(&request, options.customer_key) {
                 Ok(customer_key) => state.customer_key = customer_key,
                 Err(error) => return context.finish_request(state, Err(error), None).await,

@@ -28,6 +28,8 @@ pub(super) struct UserLimits {
     /// The user's share of the shared memory pool, in units of `ACCOUNTING_UNIT_BYTES`.
     pub(super) memory_permits: Arc<Semaphore>,
     pub(super) request_permits: Arc<Semaphore>,
+    /// Reads that wait for an object to grow may hold only half of `request_permits`.
+    pub(super) wait_permits: Semaphore,
     connection_count: AtomicUsize,
 }
 
@@ -83,11 +85,11 @@ impl ConnectedUsers {
             Some(user_limits) => user_limits,
             None => {
                 limits_by_user.retain(|_, user_limits| user_limits.strong_count() > 0);
+                let requests_max = REQUESTS_PER_USER_MIN.max(2 * self.connections_per_user);
                 let user_limits = Arc::new(UserLimits {
                     memory_permits: Arc::new(Semaphore::new(self.memory_units_per_user)),
-                    request_permits: Arc::new(Semaphore::new(
-                        REQUESTS_PER_USER_MIN.max(2 * self.connections_per_user),
-                    )),
+                    request_permits: Arc::new(Semaphore::new(requests_max)),
+                    wait_permits: Semaphore::new(requests_max / 2),
                     connection_count: AtomicUsize::new(0),
                 });
                 limits_by_user.insert(user.to_owned(), Arc::downgrade(&user_limits));

@@ -3,6 +3,7 @@
 use super::error::Error;
 use std::time::Duration;
 use tenfour_rdma::{Endpoint, Tunables};
+use tenfour_types::append::{OFFSET_HEADER, WRITER_HEADER};
 use tenfour_types::native::{Conditions, CustomerKey, From, IfRange, Precondition, Range};
 use tenfour_types::{Checksum, ChecksumKind, Headers, WireEncryption};
 
@@ -190,12 +191,30 @@ pub struct CompleteOptions {
     pub size: Option<u64>,
 }
 
-/// The destination of a PUT: an object, or a part of a multipart upload. A part is identified by
-/// its upload id and part number.
+/// The destination of a PUT: an object, its end, or a part of a multipart upload. A part is
+/// identified by its upload id and part number.
 #[derive(Clone, Copy)]
 pub(super) enum PutDestination<'a> {
     Object,
+    Append { offset: u64, writer_id: u128 },
     Part(&'a str, u32),
+}
+
+impl PutDestination<'_> {
+    pub(super) fn is_append(self) -> bool {
+        matches!(self, Self::Append { .. })
+    }
+
+    /// Empty unless the PUT is an append.
+    pub(super) fn append_headers(self) -> Vec<(String, String)> {
+        let Self::Append { offset, writer_id } = self else {
+            return Vec::new();
+        };
+        vec![
+            (OFFSET_HEADER.to_owned(), offset.to_string()),
+            (WRITER_HEADER.to_owned(), format!("{writer_id:032x}")),
+        ]
+    }
 }
 
 /// Options for a GET or HEAD.

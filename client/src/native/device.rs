@@ -249,7 +249,7 @@ impl Client {
         put_call: PutCall<'_>,
         source_region: &DeviceRegion,
     ) -> Result<StoredWithVersionId, Error> {
-        put_call.check_size(source_region.len())?;
+        put_call.validate(source_region.len())?;
         let mut cached_digest = None;
         loop {
             let result = match self.choose_route().await {
@@ -349,17 +349,24 @@ impl Client {
                 .get_via_host_buffer(route, bucket_and_key, destination_region, options)
                 .await;
         }
-        let head_response = match route {
+        let split_read = match route {
             Route::Rdma(link) => {
-                self.head_over_rdma(link, bucket_and_key.0, bucket_and_key.1, options)
-                    .await?
+                SplitRead::start_with_head(
+                    self,
+                    link,
+                    bucket_and_key,
+                    options,
+                    destination_region.len(),
+                )
+                .await?
             }
             Route::Http(http) => {
-                http.head(bucket_and_key.0, bucket_and_key.1, options)
-                    .await?
+                let head_response = http
+                    .head(bucket_and_key.0, bucket_and_key.1, options)
+                    .await?;
+                SplitRead::from_head(head_response, destination_region.len())?
             }
         };
-        let split_read = SplitRead::from_head(head_response, destination_region.len())?;
         for chunk_range in split_read.chunk_ranges(chunk_bytes) {
             let chunk_region = destination_region
                 .slice(chunk_range.clone())
@@ -367,7 +374,7 @@ impl Client {
             let result = self
                 .get_via_host_buffer(
                     route,
-                    bucket_and_key,
+                    split_read.source(bucket_and_key),
                     &chunk_region,
                     &split_read.chunk_options(&chunk_range),
                 )
@@ -413,7 +420,7 @@ impl Client {
             let result = self
                 .get_chunk_in_place(
                     link,
-                    bucket_and_key,
+                    split_read.source(bucket_and_key),
                     exported_memory,
                     &chunk_region,
                     &split_read.chunk_options(&chunk_range),

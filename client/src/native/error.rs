@@ -211,6 +211,14 @@ impl From<AttemptFailure> for Error {
     }
 }
 
+pub(super) fn permanent_error(code: &str, message: String) -> Error {
+    Error::Refused(Refusal {
+        code: code.to_owned(),
+        message,
+        retry: Retry::Never,
+    })
+}
+
 /// Builds the error for a response that does not match its request.
 pub(super) fn unexpected_response() -> AttemptFailure {
     AttemptFailure::not_applied(Error::Untrusted("its response does not match the request"))

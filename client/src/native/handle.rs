@@ -16,19 +16,21 @@
 //! Invariant: a read returns bytes of the opened version, or fails. A failed one-sided read is
 //! repeated as a request. If the handle's gateway session has ended, the object is opened again. If
 //! the version is gone by then, reads fail with the code `StaleHandle`.
+//!
+//! A pinned version keeps its size while the object grows. An append changes the ETag like an
+//! overwrite, so the earlier state cannot be opened again.
 
-mod binding;
 mod loaded;
 mod open;
 
 pub use open::OpenOptions;
 
+use super::binding::{HandleBinding, is_version_gone};
 use super::config::GetOptions;
-use super::error::{AttemptFailure, Error, unexpected_response};
+use super::error::{AttemptFailure, Error, permanent_error, unexpected_response};
 use super::results::Got;
 use super::retry::{RetrySafety, RetryState};
 use super::{Buffer, Client, DeviceRegion, Route};
-use binding::{HandleBinding, is_version_gone};
 use bytes::Bytes;
 use loaded::LoadedCopy;
 use std::fmt;
@@ -37,7 +39,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 use tenfour_types::native::handles::{NO_SUCH_HANDLE, ONE_SIDED_UNAVAILABLE};
-use tenfour_types::native::{self, Conditions, ObjectInfo, Refusal, Retry, Tag};
+use tenfour_types::native::{self, Conditions, ObjectInfo, Tag};
 use tokio::time::Instant;
 
 /// Maximum size of one request in `read_at`. That function receives the data into a staging buffer
@@ -87,7 +89,7 @@ pub enum ReadMode {
     /// By requests to a gateway, which keeps the version readable.
     Request,
     /// By conditional GETs. Nothing keeps the version readable. In a bucket without versioning,
-    /// reads fail with `StaleHandle` after an overwrite or a delete.
+    /// reads fail with `StaleHandle` after an overwrite, an append or a delete.
     Unpinned,
     /// The handle is closed, so reads fail.
     Closed,
@@ -113,14 +115,6 @@ fn read_lock<T>(lock: &RwLock<T>) -> RwLockReadGuard<'_, T> {
 fn replace_locked<T>(lock: &RwLock<T>, value: T) -> T {
     let mut guard = lock.write().unwrap_or_else(PoisonError::into_inner);
     std::mem::replace(&mut guard, value)
-}
-
-fn permanent_error(code: &str, message: String) -> Error {
-    Error::Refused(Refusal {
-        code: code.to_owned(),
-        message,
-        retry: Retry::Never,
-    })
 }
 
 impl ObjectHandle {

@@ -147,6 +147,7 @@ impl Client {
         let split_read =
             SplitRead::start_with_head(self, link, (bucket, key), options, destination.len())
                 .await?;
+        let (bucket, key) = split_read.source((bucket, key));
         for chunk_range in split_read
             .chunk_ranges(STAGED_READ_CHUNK_BYTES.min(self.inner.domain.pool().capacity_bytes()))
         {

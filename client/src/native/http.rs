@@ -20,7 +20,9 @@ use super::config::{
     ClientConfig, CompleteOptions, GetOptions, ListOptions, PutDestination, PutOptions,
 };
 use super::digest::{ChecksumVerifier, sha256_digest};
-use super::error::{AttemptFailure, Error, buffer_too_small_failure, unexpected_response};
+use super::error::{
+    AttemptFailure, Error, buffer_too_small_failure, permanent_error, unexpected_response,
+};
 use super::put::StoredWithVersionId;
 use super::results::{Bucket, Completed, Deleted, Got, Head, Served, Stored};
 use crate::signed::{
@@ -33,6 +35,7 @@ use http::{HeaderMap, Method, Response};
 use hyper::body::Incoming;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tenfour_rdma::{Buffer, Frozen};
+use tenfour_types::append::WAIT_HEADER;
 use tenfour_types::native::{
     Entry, From, NamedPart, Precondition, Range, VersionEntry, VersionSelector,
 };
@@ -151,20 +154,28 @@ impl HttpClient {
         mut destination: Buffer,
         options: &GetOptions,
     ) -> (Option<Buffer>, Result<Got, AttemptFailure>) {
-        let result = self.get_into(bucket, key, &mut destination, options).await;
+        let result = self
+            .get_into(bucket, key, &mut destination, options, 0)
+            .await;
         (Some(destination), result)
     }
 
-    async fn get_into(
+    /// A `wait_ms` above 0 asks the server to wait while the object ends at the range's start.
+    pub(super) async fn get_into(
         &self,
         bucket: &str,
         key: &str,
         destination: &mut [u8],
         options: &GetOptions,
+        wait_ms: u32,
     ) -> Result<Got, AttemptFailure> {
-        let response = self
-            .send(http_read_request(Method::GET, bucket, key, options)?, false)
-            .await?;
+        let mut request = http_read_request(Method::GET, bucket, key, options)?;
+        if wait_ms > 0 {
+            request
+                .headers
+                .push((WAIT_HEADER.to_owned(), wait_ms.to_string()));
+        }
+        let response = self.send(request, false).await?;
         let (object, object_range) = parse_object_info(response.headers())?;
         let body_len =
             usize::try_from(object_range.1 - object_range.0).map_err(|_| unexpected_response())?;
@@ -270,7 +281,8 @@ impl HttpClient {
                 .map(|md5| ("content-md5".to_owned(), encode_base64(&md5))),
         );
         match put_destination {
-            PutDestination::Object => {
+            PutDestination::Object | PutDestination::Append { .. } => {
+                request.headers.extend(put_destination.append_headers());
                 request
                     .headers
                     .extend(validate_stored_headers(&options.headers)?);
@@ -293,6 +305,13 @@ impl HttpClient {
         let headers = response.headers();
         let etag =
             etag_from_headers(headers).ok_or_else(|| AttemptFailure::connection_broken(true))?;
+        if put_destination.is_append() && !headers.contains_key("x-amz-object-size") {
+            let message = format!(
+                "The server does not support appends: its response has no x-amz-object-size. It \
+                 may have replaced {key} with the appended bytes."
+            );
+            return Err(permanent_error("NotImplemented", message).into());
+        }
         Ok((
             Stored {
                 etag,

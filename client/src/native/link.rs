@@ -16,7 +16,7 @@ pub(super) use call::Call;
 
 use super::config::ClientConfig;
 use super::digest::DigestKind;
-use super::error::{AttemptFailure, Error};
+use super::error::{AttemptFailure, Error, permanent_error};
 use super::node_links::NodeLinks;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use rand::RngExt as _;
@@ -35,8 +35,8 @@ use tenfour_types::native::batch::ItemResult;
 use tenfour_types::native::login::{LoginSecrets, SigningKey, format_access_key, format_date};
 use tenfour_types::native::{
     Capabilities, CustomerKey, Entry, FrameSigner, FrameVerifier, Greeting, HEADER_BYTES, Login,
-    LoginResponse, Refusal, RequestSlot, Response, ToClient, ToGateway, VersionEntry, Welcome,
-    response, slot_body_offset,
+    LoginResponse, OUTSTANDING_REQUESTS_MAX, Refusal, RequestSlot, Response, ToClient, ToGateway,
+    VersionEntry, Welcome, response, slot_body_offset,
 };
 use tenfour_types::{Scaled, Wire as _};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
@@ -48,6 +48,8 @@ use tokio::time::{Instant, timeout};
 pub(super) const GRANT_TTL: Duration = Duration::from_secs(24 * 3600);
 /// Maximum size of one grant, in bytes.
 pub(super) const GRANT_BYTES_MAX: usize = 1 << 30;
+/// Maximum number of a connection's requests that wait for an object to grow.
+pub(super) const WAITING_READS_MAX: usize = OUTSTANDING_REQUESTS_MAX / 2;
 const SECONDS_PER_DAY: u64 = 24 * 3600;
 
 /// An event for a pending request: a message from the gateway, or the loss of the connection.
@@ -136,6 +138,8 @@ pub(super) struct PendingRequest {
     /// - one message per stripe in flight for a direct read.
     pub(super) event_tx: mpsc::UnboundedSender<RequestEvent>,
     pub(super) grants: RequestGrants,
+    /// Counts against `WAITING_READS_MAX` until the response, even if the caller has given up.
+    is_waiting_read: bool,
     pub(super) _request_permit: OwnedSemaphorePermit,
 }
 
@@ -370,6 +374,14 @@ impl Link {
         !state.is_dead && !state.is_stopping && self.core.connection.is_connected()
     }
 
+    pub(super) fn check_supports_appends(&self) -> Result<(), Error> {
+        if self.capabilities.contains(Capabilities::APPENDS) {
+            return Ok(());
+        }
+        let message = "This gateway supports neither appends nor waiting reads. Upgrade it.";
+        Err(permanent_error("NotImplemented", message.to_owned()))
+    }
+
     pub(super) fn transport_name(&self) -> &str {
         &self.core.transport_name
     }
@@ -403,6 +415,7 @@ impl Link {
             PendingRequest {
                 event_tx,
                 grants,
+                is_waiting_read: false,
                 _request_permit: permit,
             },
         );

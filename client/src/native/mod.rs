@@ -31,7 +31,9 @@
 //! # }
 //! ```
 
+mod append;
 mod batch;
+mod binding;
 mod buckets;
 mod config;
 mod device;
@@ -53,6 +55,7 @@ mod shared_link;
 mod uploads;
 mod versions;
 
+pub use append::{Appended, Appender, AppenderOptions};
 pub use batch::{BATCH_ITEMS_MAX, BUFFER_TOO_SMALL, GetItem, GotItem, GotMany, PutItem};
 pub use config::{
     ClientConfig, CompleteOptions, GetOptions, ListOptions, PutMode, PutOptions, RetryPolicy,

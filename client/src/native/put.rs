@@ -5,7 +5,7 @@
 //! - pull: the gateway fetches it with RDMA READs.
 
 use super::config::{PutDestination, PutMode, PutOptions};
-use super::error::{AttemptFailure, Error, unexpected_response};
+use super::error::{AttemptFailure, Error, permanent_error, unexpected_response};
 use super::link::{Call, GRANT_BYTES_MAX, GRANT_TTL, Link, Reply, RequestEvent, RequestGrants};
 use super::objects::object_request;
 use super::results::{Served, Stored};
@@ -13,6 +13,7 @@ use super::retry::{RetrySafety, RetryState};
 use super::{Client, Route};
 use std::sync::Arc;
 use tenfour_rdma::{Frozen, GrantError, LeaseError};
+use tenfour_types::append::{OFFSET_HEADER, WRITER_HEADER};
 use tenfour_types::limits::PUT_BYTES_MAX;
 use tenfour_types::native::request::RequestOptions;
 use tenfour_types::native::{
@@ -103,7 +104,7 @@ impl Client {
         put_call: PutCall<'_>,
         body: &Frozen,
     ) -> Result<StoredWithVersionId, Error> {
-        put_call.check_size(body.len())?;
+        put_call.validate(body.len())?;
         let PutCall {
             object_or_part,
             bucket,
@@ -167,11 +168,24 @@ pub(super) struct PutCall<'a> {
 }
 
 impl PutCall<'_> {
-    pub(super) fn check_size(&self, body_len: usize) -> Result<(), Error> {
+    pub(super) fn validate(&self, body_len: usize) -> Result<(), Error> {
         if body_len as u64 > PUT_BYTES_MAX {
             return Err(Error::Buffer(
                 "a single PUT is limited to 5 GiB: use a multipart upload",
             ));
+        }
+        // A gateway would append, but the call would be retried and reported as a PUT.
+        let headers = &self.options.headers;
+        if headers
+            .get(OFFSET_HEADER)
+            .or(headers.get(WRITER_HEADER))
+            .is_some()
+        {
+            let message = format!(
+                "The headers {OFFSET_HEADER} and {WRITER_HEADER} cannot be set directly. Use the \
+                 client's append calls."
+            );
+            return Err(permanent_error("InvalidArgument", message));
         }
         Ok(())
     }
@@ -204,11 +218,15 @@ impl PutCall<'_> {
         let options = self.options;
         let content = self.build_content(body_len, body_digest, transfer_mode);
         let operation = match self.object_or_part {
-            PutDestination::Object => Operation::Put {
-                headers: options.headers.clone(),
-                precondition: options.precondition.clone(),
-                content,
-            },
+            PutDestination::Object | PutDestination::Append { .. } => {
+                let mut headers = options.headers.clone();
+                headers.0.extend(self.object_or_part.append_headers());
+                Operation::Put {
+                    headers,
+                    precondition: options.precondition.clone(),
+                    content,
+                }
+            }
             PutDestination::Part(upload_id, part_number) => Operation::UploadPart {
                 upload: upload_id.to_owned(),
                 number: part_number,
@@ -261,6 +279,9 @@ impl PutAttempt<'_> {
     }
 
     async fn run(mut self) -> Result<StoredWithVersionId, AttemptFailure> {
+        if self.put_call.object_or_part.is_append() {
+            self.link.check_supports_appends()?;
+        }
         let put_mode = self.put_call.options.mode;
         if put_mode != PutMode::Pull
             && let Some(stored_version) = self.try_send_inline().await?

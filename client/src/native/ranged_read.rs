@@ -1,6 +1,10 @@
 //! Reads an object with several GETs. Every GET has an `If-Match` condition on the same ETag, so
 //! they all read the same version. If the object changes, the whole read is retried.
+//!
+//! A growing object would restart the read with each append, so it is pinned with a handle. That is
+//! not possible over HTTP.
 
+use super::binding::SessionPin;
 use super::config::GetOptions;
 use super::error::{AttemptFailure, Error, buffer_too_small_failure, unexpected_response};
 use super::link::Link;
@@ -8,13 +12,15 @@ use super::results::{Got, Head};
 use super::{Buffer, Client};
 use std::ops;
 use std::sync::Arc;
-use tenfour_types::native::{Conditions, Range, Tag};
+use tenfour_types::native::handles::NO_SUCH_HANDLE;
+use tenfour_types::native::{Capabilities, Conditions, Range, Tag, VersionSelector};
 
 /// A read that is split into several GETs. An initial HEAD supplies the object's metadata and the
 /// byte range to read. Every GET requires the ETag from that HEAD.
 pub(super) struct SplitRead {
     head_response: Head,
     total_bytes: usize,
+    pin: Option<SessionPin>,
 }
 
 impl SplitRead {
@@ -27,10 +33,33 @@ impl SplitRead {
         options: &GetOptions,
         buffer_bytes: usize,
     ) -> Result<Self, AttemptFailure> {
-        Self::from_head(
-            client.head_over_rdma(link, bucket, key, options).await?,
-            buffer_bytes,
-        )
+        let head_response = client.head_over_rdma(link, bucket, key, options).await?;
+        // The ETag of an object that has been appended to ends in `-1`.
+        let may_be_growing = head_response.object.etag.parts == Some(1)
+            && link.capabilities.contains(Capabilities::APPENDS)
+            && VersionSelector::split_bucket_field(bucket).1 == VersionSelector::None;
+        // A handle cannot be read by part number.
+        if may_be_growing
+            && !matches!(options.range, Range::Part(_))
+            && let Some(pin) = SessionPin::try_open_current(client, link, bucket, key).await
+        {
+            let head_response = client
+                .head_over_rdma(link, &pin.bucket_with_selector, key, options)
+                .await?;
+            return Ok(Self {
+                pin: Some(pin),
+                ..Self::from_head(head_response, buffer_bytes)?
+            });
+        }
+        Self::from_head(head_response, buffer_bytes)
+    }
+
+    /// Returns the bucket field and the key for the chunks' GETs.
+    pub(super) fn source<'a>(&'a self, (bucket, key): (&'a str, &'a str)) -> (&'a str, &'a str) {
+        match &self.pin {
+            Some(pin) => (&pin.bucket_with_selector, key),
+            None => (bucket, key),
+        }
     }
 
     /// Plans the read of the version and range that `head_response` describes. Fails if the range
@@ -45,6 +74,7 @@ impl SplitRead {
             .filter(|len| *len <= buffer_bytes);
         Ok(Self {
             head_response,
+            pin: None,
             total_bytes: total_bytes
                 .ok_or_else(|| buffer_too_small_failure(range_len, buffer_bytes))?,
         })
@@ -101,6 +131,9 @@ impl SplitRead {
             }) if error.code == "PreconditionFailed" => {
                 Err(AttemptFailure::connection_broken(false))
             }
+            Err(failure) if self.pin.is_some() && failure.error.code() == Some(NO_SUCH_HANDLE) => {
+                Err(AttemptFailure::connection_broken(false))
+            }
             Err(failure) => Err(failure),
         }
     }
@@ -153,7 +186,7 @@ impl Client {
             let (returned_buffer, result) = self
                 .get_into_buffer_range(
                     link,
-                    bucket_and_key,
+                    split_read.source(bucket_and_key),
                     destination,
                     chunk_range.clone(),
                     &chunk_options,

@@ -16,6 +16,8 @@
 //!   between, the retry's precondition fails. It can still hold if the other client restored
 //!   exactly the expected state, because ETags depend only on content. That is harmless, because
 //!   the caller has agreed to replace that state.
+//! - Appends: the object remembers the last append of its 16 latest writers, and acknowledges a
+//!   repetition without storing it. If it has forgotten the writer, the retry fails on its offset.
 //! - DELETE of a specific version: it cannot remove another client's newer version.
 //! - UploadPart: it stores the same bytes under the same part number, and only the upload's creator
 //!   uses the upload id.

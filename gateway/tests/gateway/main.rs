@@ -36,6 +36,7 @@ mod http_text;
 mod http_versions;
 mod http_xml;
 mod lifecycle;
+mod native_append;
 mod native_calls;
 mod native_cluster;
 mod native_customer_keys;

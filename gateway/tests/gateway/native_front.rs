@@ -1324,6 +1324,7 @@ async fn put_with_the_digest_last_is_stored_only_if_that_digest_matches() {
             let options = RequestOptions {
                 customer_key: None,
                 flags: RequestOptions::DIGEST_LAST,
+                wait_ms: 0,
             };
             client
                 .send(&ToGateway::RequestWithOptions {

@@ -90,6 +90,10 @@ pub struct RequestOptions {
     pub customer_key: Option<CustomerKey>,
     /// A set of the flags that this type defines.
     pub flags: u64,
+    /// For `Get`, `GetCrc64` and `Head` of the current version with a [`Range::From`]: wait up to
+    /// this many milliseconds while the object ends at the range's start. At most
+    /// [`WAIT_MS_MAX`](crate::append::WAIT_MS_MAX).
+    pub wait_ms: u32,
 }
 
 impl RequestOptions {
@@ -118,7 +122,7 @@ impl ToGateway {
     pub fn into_request(self) -> Option<(u32, Request, RequestOptions)> {
         let with_key = |customer_key| RequestOptions {
             customer_key,
-            flags: 0,
+            ..RequestOptions::default()
         };
         match self {
             Self::Request {
@@ -239,7 +243,7 @@ pub enum Operation {
         /// expected, as for an empty object.
         destination: Option<Remote>,
     },
-    /// Stores an object.
+    /// Stores an object, or appends to it if `headers` has an [offset](crate::append).
     Put {
         /// Standard headers and user metadata, with lower-case names.
         headers: Headers,

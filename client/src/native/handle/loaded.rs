@@ -5,10 +5,10 @@
 //! The loaded copy comes with a table that holds a checksum for each block. Every read is verified
 //! against that table. A copy that fails this check is not used again.
 
-use super::binding::SessionPin;
-use super::{OpenOptions, permanent_error};
+use super::OpenOptions;
 use crate::native::Client;
-use crate::native::error::{Error, unexpected_response};
+use crate::native::binding::SessionPin;
+use crate::native::error::{Error, permanent_error, unexpected_response};
 use crate::native::link::{Link, LinkCore, LoadedCopyGuard};
 use bytes::Bytes;
 use std::collections::VecDeque;

@@ -2,8 +2,9 @@
 //! to a gateway session, which keeps the version readable. If that session ends, the handle reopens
 //! the same version and is bound to the new session.
 
-use super::binding::{HandleBinding, OpenItemResult, SessionPin, is_version_gone};
-use super::{HandleInner, ObjectHandle, permanent_error, replace_locked};
+use super::{HandleInner, ObjectHandle, replace_locked};
+use crate::native::binding::{HandleBinding, OpenItemResult, SessionPin, is_version_gone};
+use crate::native::error::permanent_error;
 use crate::native::{Client, Error, ListOptions};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -34,9 +35,9 @@ pub struct OpenOptions {
 }
 
 impl Client {
-    /// Opens an object. The handle keeps reading the opened version even after an overwrite or a
-    /// delete. That guarantee lasts until the handle is closed, its connection ends, or the user
-    /// loses permission to read the object.
+    /// Opens an object. The handle keeps reading the opened version even after an overwrite, an
+    /// append or a delete. That guarantee lasts until the handle is closed, its connection ends, or
+    /// the user loses permission to read the object.
     pub async fn open(
         &self,
         bucket: &str,
@@ -280,8 +281,8 @@ impl ObjectHandle {
             return error;
         }
         let message = format!(
-            "The opened version of {} was overwritten or deleted, and the gateway no longer \
-             retains it for this handle. Open the object again to read its current version.",
+            "The opened version of {} was overwritten, appended to or deleted, and the gateway no \
+             longer retains it for this handle. Open the object again to read its current version.",
             self.key()
         );
         permanent_error("StaleHandle", message)

@@ -209,3 +209,28 @@ async fn response_for_wrong_range_is_rejected() {
     let (_, result) = client.get_object("bucket", "key", buffer, &options).await;
     assert!(matches!(result, Err(Error::Untrusted(_))), "{result:?}");
 }
+
+#[tokio::test]
+async fn append_fails_if_the_server_ignores_the_offset() {
+    let client = client_with_fixed_response(OK_RESPONSE, Duration::ZERO).await;
+    let body = client.buffer(1).await.unwrap().freeze();
+    let result = client
+        .append_object("bucket", "key", 5, &body, &PutOptions::default())
+        .await;
+    assert_eq!(result.unwrap_err().code(), Some("NotImplemented"));
+}
+
+#[tokio::test]
+async fn waiting_read_polls_slowly_if_the_server_ignores_the_wait() {
+    let (request_tx, request_rx) = std::sync::mpsc::channel();
+    let respond = move |_: &str| {
+        request_tx.send(()).unwrap();
+        "HTTP/1.1 416 Range Not Satisfiable\r\ncontent-length: 0\r\nconnection: close\r\n\r\n"
+    };
+    let client = client_with_mock_handler(respond, Duration::ZERO).await;
+    let result = client
+        .read_beyond("bucket", "key", 0, 1, Duration::from_millis(250))
+        .await;
+    assert_eq!(result.unwrap(), b"");
+    assert!(request_rx.try_iter().count() <= 5);
+}

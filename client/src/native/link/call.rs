@@ -7,7 +7,7 @@
 //! Invariant: dropping a request that was never sent removes it from the link's pending requests,
 //! and releases its grants.
 
-use super::{Link, Reply, RequestEvent, RequestGrants, SlotGuard};
+use super::{Link, Reply, RequestEvent, RequestGrants, SlotGuard, WAITING_READS_MAX};
 use crate::native::error::{AttemptFailure, Error};
 use std::sync::Arc;
 use std::time::Duration;
@@ -59,7 +59,11 @@ impl Call {
         if !self.link.capabilities.contains(Capabilities::FAST_ETAG) {
             flags &= !RequestOptions::FAST_ETAG;
         }
-        if flags == 0 {
+        self.build_message_with_options(request, flags, 0)
+    }
+
+    fn build_message_with_options(&self, request: Request, flags: u64, wait_ms: u32) -> ToGateway {
+        if flags == 0 && wait_ms == 0 {
             return self.build_message(request);
         }
         let customer_key = self
@@ -73,6 +77,7 @@ impl Call {
             options: RequestOptions {
                 customer_key,
                 flags,
+                wait_ms,
             },
         }
     }
@@ -80,6 +85,28 @@ impl Call {
     /// Sends the request.
     pub(in crate::native) async fn send(&mut self, request: Request) -> Result<(), AttemptFailure> {
         self.send_message(&self.build_message(request)).await
+    }
+
+    /// Sends a read that waits for the object to grow, unless too many are waiting already.
+    pub(in crate::native) async fn send_waiting(
+        &mut self,
+        request: Request,
+        wait_ms: u32,
+    ) -> Result<(), AttemptFailure> {
+        let may_wait = wait_ms > 0 && self.try_mark_as_waiting();
+        let wait_ms = if may_wait { wait_ms } else { 0 };
+        self.send_message(&self.build_message_with_options(request, 0, wait_ms))
+            .await
+    }
+
+    fn try_mark_as_waiting(&self) -> bool {
+        let requests = &mut self.link.core.lock_state().pending_requests;
+        let waiting_reads = requests.values().filter(|request| request.is_waiting_read);
+        let may_wait = waiting_reads.count() < WAITING_READS_MAX;
+        if let Some(request) = requests.get_mut(&self.request_id) {
+            request.is_waiting_read = may_wait;
+        }
+        may_wait
     }
 
     /// Like `send`, but takes a message that the caller has already built from the request.

@@ -505,3 +505,16 @@ async fn oversized_get_is_split_into_ranges() {
         [(0, 1000, 1000), (1000, 2000, 1000), (2000, 2500, 500)]
     );
 }
+
+#[tokio::test]
+async fn appends_and_waiting_reads_need_the_capability() {
+    let fixture = MockGatewayFixture::new().await;
+    let client = &fixture.client;
+    let body = client.buffer(1).await.unwrap().freeze();
+    let result = client
+        .append_object("bucket", "key", 0, &body, &PutOptions::default())
+        .await;
+    assert_eq!(result.unwrap_err().code(), Some("NotImplemented"));
+    let result = client.read_beyond("bucket", "key", 0, 1, TIMEOUT).await;
+    assert_eq!(result.unwrap_err().code(), Some("NotImplemented"));
+}

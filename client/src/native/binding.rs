@@ -19,7 +19,7 @@ use std::time::Duration;
 use tenfour_types::limits::KEY_BYTES_MAX;
 use tenfour_types::native::batch::{ReadItem, split_into_messages};
 use tenfour_types::native::{
-    Conditions, HandleOperation, ObjectInfo, Operation, Range, Request, Response, ToGateway,
+    Conditions, HandleOperation, ObjectInfo, Operation, Range, Read, Request, Response, ToGateway,
     VersionSelector,
 };
 
@@ -44,7 +44,7 @@ pub(super) struct SessionPin {
     pub(super) link: Arc<Link>,
     pub(super) handle_id: u64,
     /// The bucket name with a `VersionSelector` suffix that names this handle.
-    bucket_with_selector: String,
+    pub(super) bucket_with_selector: String,
     key: String,
     pub(super) is_closed: AtomicBool,
     close_timeout: Duration,
@@ -156,6 +156,20 @@ impl HandleBinding {
 }
 
 impl SessionPin {
+    /// Pins an object's current version. A separate task does that, and closes the handle if this
+    /// call is cancelled.
+    pub(super) async fn try_open_current(
+        client: &Client,
+        link: &Arc<Link>,
+        bucket: &str,
+        key: &str,
+    ) -> Option<Self> {
+        let bucket = VersionSelector::Open(None).append_to(bucket);
+        let request = object_request(&bucket, key, Operation::Head(Read::default()));
+        let task = tokio::spawn(Self::open(client.clone(), link.clone(), request));
+        Some(task.await.ok()?.ok()?.0)
+    }
+
     async fn open(
         client: Client,
         link: Arc<Link>,
