@@ -3,6 +3,7 @@
 //! Start reading at [`BenchCommand`], which lists them. Each subcommand is implemented by the
 //! module of the same name.
 
+mod append;
 mod clients;
 mod cost;
 mod encode;
@@ -66,6 +67,9 @@ pub enum BenchCommand {
     /// Compare the CPU time and disk space of shortened stripes (fewer than 10 data shards) and
     /// full stripes. Stores small objects one at a time, on two temporary clusters.
     Lone(lone::LoneArguments),
+    /// Measure appends of 4 KiB on a temporary cluster: their latency, a stream's rate, a waiting
+    /// reader's delay, and an object's disk space and read rate after merging.
+    Append(append::AppendArguments),
     /// Time listings with a delimiter, on many keys under a few common prefixes. The time should
     /// not grow with the number of keys under each prefix.
     List(list::ListArguments),
@@ -94,6 +98,7 @@ impl BenchCommand {
             | Self::Encode(_)
             | Self::Encryption(_)
             | Self::List(_)
+            | Self::Append(_)
             | Self::Lone(_)
             | Self::Repair(_)
             | Self::Versions(_)
@@ -115,6 +120,7 @@ pub async fn run(command: BenchCommand, version: &str) -> Result<()> {
         BenchCommand::Floors(arguments) => floors::run(&arguments),
         BenchCommand::Rdma(arguments) => rdma::run(arguments).await,
         BenchCommand::Train(arguments) => train::run(arguments).await,
+        BenchCommand::Append(arguments) => append::run(arguments).await,
         BenchCommand::Lone(arguments) => lone::run(arguments).await,
         BenchCommand::List(arguments) => list::run(arguments).await,
         BenchCommand::Repair(arguments) => repair::run(arguments).await,

@@ -55,6 +55,25 @@ fn fabric_bench_runs_on_shm_and_tcp() {
 }
 
 #[test]
+fn append_bench_reports_every_ratio() {
+    let temp_dir = TestDirectory::new();
+    let dir = temp_dir.path().display().to_string();
+    let stdout = run_bench_expecting_success(&[
+        "append",
+        "--appends=20",
+        "--samples=5",
+        "--timeout-scale=2",
+        "--folder",
+        &dir,
+    ]);
+    assert_eq!(stdout.matches(['≤', '≥']).count(), 6, "{stdout}");
+    assert!(
+        !stdout.contains("NaN") && !stdout.contains("inf"),
+        "{stdout}"
+    );
+}
+
+#[test]
 fn rdma_bench_compares_with_http() {
     let temp_dir = TestDirectory::new();
     let rdma_address = format!("127.0.0.1:{}", first_free_port(1));
