@@ -139,6 +139,23 @@ def finish_refuses_to_lose_what_the_source_has():
     assert refusal.returncode == 1 and "after the import started" in refusal.stdout, refusal
 
 
+def an_append_does_not_hide_one_at_the_source():
+    source, copy = new_bucket(False), new_bucket(False)
+    put(source, "log", b"12", WriteOffsetBytes=0)
+    run_pass(f"self/{source}", copy)
+    for bucket, record in ((source, b"there"), (copy, b"here")):
+        time.sleep(1.1)
+        put(bucket, "log", record, WriteOffsetBytes=2)
+    refusal = cluster.attempt(f"import finish --bucket {copy}")
+    assert refusal.returncode == 1 and "after the import started" in refusal.stdout, refusal
+    assert read(copy, "log") == b"12here"
+
+    put(source, "late")
+    path, started = f"/{copy}/late", time.monotonic()
+    headers = signed_headers(cluster.keys, "GET", path, headers={"range": "bytes=0-", "x-tenfour-wait-ms": "20000"})
+    assert send("GET", path, headers=headers) == (206, "data") and time.monotonic() - started < 20
+
+
 def only_deletions_from_before_the_import_are_copied():
     source, copy = new_bucket(), new_bucket()
     put(source, "gone"), put(source, "kept"), put(source, "hidden")
@@ -430,6 +447,7 @@ SCENARIOS = {
         finish_refuses_to_lose_what_the_source_has, only_deletions_from_before_the_import_are_copied, a_misbehaving_source_is_not_believed,
         failback_adds_and_never_removes, one_remote_or_key_delays_no_other, replicas_obey_the_destination, restricted_keys_bind_replication,
         operators_get_no_rights_to_buckets, a_reused_access_key_inherits_nothing, a_change_of_tags_leaves_the_replicas_locks_alone,
+        an_append_does_not_hide_one_at_the_source,
     ],
     "connections": [
         unfinished_requests_block_nobody, disabling_a_user_ends_its_uploads, signatures_survive_dropped_headers_and_explain_mismatches,

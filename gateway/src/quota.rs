@@ -260,11 +260,13 @@ impl Gateway {
     async fn replaced_usage(&self, pending_write: &PendingWrite<'_>) -> Result<Usage, QueryError> {
         let (key, upload_and_part_number) = match pending_write.destination {
             WriteDestination::Object { key, .. } => (key, None),
-            WriteDestination::Append { key, .. } => {
+            WriteDestination::Append { key, request, .. } => {
                 let usage = self
                     .null_version_usage(pending_write.authorizer, key)
                     .await?;
-                return Ok(Usage { bytes: 0, ..usage });
+                // Bytes that the object already has come from a retry, which adds nothing.
+                let bytes = usage.bytes.saturating_sub(request.offset);
+                return Ok(Usage { bytes, ..usage });
             }
             WriteDestination::Part {
                 key,

@@ -56,6 +56,15 @@ def what_an_upload_became_can_be_replaced_but_not_copied(w):
 
 
 @check
+def repeating_the_append_that_filled_the_quota_fails_on_its_offset(w):
+    at = {"Bucket": w.arguments.bytes_bucket, "Key": "more"}
+    w.s3.put_object(**at, Body=bytes(10 * MIB - 1), WriteOffsetBytes=1)
+    refused(lambda: w.s3.put_object(**at, Body=b"x", WriteOffsetBytes=10 * MIB))
+    expect_error("InvalidWriteOffset", lambda: w.s3.put_object(**at, Body=bytes(10 * MIB - 1), WriteOffsetBytes=1))
+    w.s3.put_object(**at, Body=b"x")
+
+
+@check
 def versions_count_and_deletes_are_never_refused(w):
     bucket = w.arguments.objects_bucket
     w.s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})

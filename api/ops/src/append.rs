@@ -4,7 +4,7 @@ use crate::reading::authorize_before_body;
 use crate::rejection::Rejection;
 use crate::requester::{AccessRequest, LookupAuthorizer};
 pub use crate::transfer::AppendRequest;
-use crate::transfer::{AuthorizedBucket, ReadError};
+use crate::transfer::{AuthorizedBucket, ReadError, ReadRange};
 use crate::{Backend, GroupSelector, OpError};
 use std::time::Duration;
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
@@ -76,6 +76,15 @@ pub async fn wait_for_growth(
         .try_acquire()
         .map_err(|_| ReadError::Overloaded)?;
     let authorizer = LookupAuthorizer(access_request);
+    // An object that has yet to be imported is missing from the metadata, but has bytes.
+    if size == 0
+        && backend
+            .get(&authorizer, key, None, ReadRange::Head)
+            .await
+            .is_ok_and(|object| object.manifest.size > 0)
+    {
+        return Ok(());
+    }
     let build_query = |bucket: &AuthorizedBucket| IndexQuery::SizeChange {
         bucket: bucket.id,
         key: key.clone(),

@@ -685,7 +685,9 @@ impl ExpectedDigests {
         computed_checksums.truncate(1);
         match self.etag == Some(computed_etag) {
             true => Ok((computed_checksums, true)),
-            false if self.is_etag_md5 && has_same_part_count => Err(mismatch_error("ETag")),
+            false if self.is_etag_md5 && has_same_part_count => Err(ImportError::Rejected(
+                "the downloaded data does not match its ETag at the source. If that ETag is no MD5, \
+                 as after an append, import with --opaque-etags".to_owned())),
             false => Ok((computed_checksums, false)),
         }
     }

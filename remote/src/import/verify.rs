@@ -380,7 +380,13 @@ impl Import {
         } = &local_version;
         let outcome = match () {
             () if attributes.id.foreign_id.is_none() => {
-                self.compare_changed_version(source_version, Some(manifest.modified_ms))
+                // Unlike an overwrite, an append does not supersede what the source has gained.
+                let is_appended =
+                    manifest.etag.parts.is_some() && local_version.part_count.is_none();
+                self.compare_changed_version(
+                    source_version,
+                    (!is_appended).then_some(manifest.modified_ms),
+                )
             }
             () if attributes.is_marker != source_version.is_delete_marker => {
                 VersionComparison::Different("kind")

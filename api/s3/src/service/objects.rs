@@ -134,7 +134,9 @@ impl Operations {
             checksum_crc64nvme: checksum_fields.crc64nvme,
             checksum_sha1: checksum_fields.sha1,
             checksum_sha256: checksum_fields.sha256,
-            checksum_type: checksum_fields.checksum_type,
+            checksum_type: checksum_fields
+                .checksum_type
+                .filter(|_| append_request.is_none()),
             version_id: put_result.version_id.map(|id| id.to_string()),
             size: append_request.map(|_| put_result.size.cast_signed()),
             ..PutObjectOutput::default()

@@ -51,7 +51,8 @@ pub enum AppendRejection {
     ChangesMetadata(String),
     #[error(
         "The existing object was created with a different encryption type or key. An append must \
-         use the same, whether it comes from the request or from the bucket's default."
+         use the same, which HeadObject shows. If encryption has since become the default, encrypt \
+         the object with `tenfour admin encrypt`."
     )]
     EncryptionMismatch,
     #[error("the encrypted object was created or replaced during the append")]
