@@ -118,7 +118,7 @@ pub async fn run(arguments: AppendArguments) -> Result<()> {
     result
 }
 
-async fn connect(cluster: &LocalCluster) -> Result<Client> {
+pub(super) async fn connect(cluster: &LocalCluster) -> Result<Client> {
     let credentials = cluster.credentials();
     let mut config = ClientConfig::new(&credentials.access_key, &credentials.secret_key);
     config.region = cluster.layout.plan.region.clone();

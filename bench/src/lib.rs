@@ -4,6 +4,7 @@
 //! module of the same name.
 
 mod append;
+mod cache;
 mod clients;
 mod cost;
 mod encode;
@@ -70,6 +71,9 @@ pub enum BenchCommand {
     /// Measure appends of 4 KiB on a temporary cluster: their latency, a stream's rate, a waiting
     /// reader's delay, and an object's disk space and read rate after merging.
     Append(append::AppendArguments),
+    /// Write ten times a cache bucket's quota, and compare the rate with a plain bucket's. Uses two
+    /// temporary clusters.
+    Cache(cache::CacheArguments),
     /// Time listings with a delimiter, on many keys under a few common prefixes. The time should
     /// not grow with the number of keys under each prefix.
     List(list::ListArguments),
@@ -99,6 +103,7 @@ impl BenchCommand {
             | Self::Encryption(_)
             | Self::List(_)
             | Self::Append(_)
+            | Self::Cache(_)
             | Self::Lone(_)
             | Self::Repair(_)
             | Self::Versions(_)
@@ -121,6 +126,7 @@ pub async fn run(command: BenchCommand, version: &str) -> Result<()> {
         BenchCommand::Rdma(arguments) => rdma::run(arguments).await,
         BenchCommand::Train(arguments) => train::run(arguments).await,
         BenchCommand::Append(arguments) => append::run(arguments).await,
+        BenchCommand::Cache(arguments) => cache::run(arguments).await,
         BenchCommand::Lone(arguments) => lone::run(arguments).await,
         BenchCommand::List(arguments) => list::run(arguments).await,
         BenchCommand::Repair(arguments) => repair::run(arguments).await,

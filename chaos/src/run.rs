@@ -14,6 +14,7 @@ use crate::checks::availability;
 use crate::checks::availability::{
     RECOVERY_TIMEOUT, verify_all_data_readable, verify_endpoints_accept_writes,
 };
+use crate::checks::cache::CacheWorkload;
 use crate::checks::convergence::{
     self, REPAIR_TIMEOUT, StripeTable, unreachable_cluster_violation,
 };
@@ -48,7 +49,7 @@ use std::process::Command;
 use std::time::{Duration, SystemTime};
 use tempfile::TempDir;
 use tenfour_daemon::connect::read_local_cluster_section;
-use tenfour_types::level::APPEND_LEVEL;
+use tenfour_types::level::{APPEND_LEVEL, CACHE_BUCKETS_LEVEL};
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, sleep};
 
@@ -60,6 +61,7 @@ const MIN_REPAIR_WAIT: Duration = Duration::from_secs(20);
 /// Each gateway has one client that connects through a fault-injecting proxy. That client's id is
 /// this value plus the gateway's number.
 const PROXY_CLIENT_ID_BASE: u16 = 900;
+const CACHE_TICK: Duration = Duration::from_millis(300);
 /// Long enough for a log to count as idle between two appends, so that it is merged as it grows.
 const APPEND_TICK: Duration = Duration::from_millis(400);
 
@@ -471,6 +473,14 @@ async fn run_load_and_faults(
     } else {
         println!("appends: skipped, because the cluster's level is below {APPEND_LEVEL}");
     }
+    let mut cache_task = None;
+    if metadata_client.level() >= CACHE_BUCKETS_LEVEL {
+        let workload =
+            CacheWorkload::start(metadata_client.clone(), &cluster.http_endpoints).await?;
+        cache_task = Some(tokio::task::spawn_local(
+            workload.run(seed, CACHE_TICK, deadline),
+        ));
+    }
     let election_monitor_task = tokio::spawn(ElectionMonitor::poll_replicas(
         metadata_client.clone(),
         META_REPLICA_COUNT as usize,
@@ -592,6 +602,11 @@ async fn run_load_and_faults(
         let config = harness_gateway_config(&cluster_section, &gateway_config_path)?;
         violations.extend(workload.finish_merging(config).await);
         append_workload = Some(workload);
+    }
+    if let Some(cache_task) = cache_task {
+        let (counts, violation) = cache_task.await?.finish(true).await;
+        println!("{counts}");
+        violations.extend(violation);
     }
     let mut processes_stopped_in_tolerance_check = Vec::new();
     if repair_result.is_ok() {

@@ -179,6 +179,7 @@ def four_hosts(network: Network) -> None:
     for line in changes:
         for name in users:
             laptop.rejects(f"{line} --profile {name}", "AccessDenied")
+    laptop.rejects(f"admin cache set {BUCKET} --expire-after 10m --profile guest", "AccessDenied")
     laptop.rejects("status --check 1 --profile guest", "FAILED: AccessDenied")
     assert laptop.json("status --check 1 --profile viewer")["ok"]
     # `tenfour:*` alone yields no credentials.

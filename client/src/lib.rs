@@ -50,6 +50,7 @@
 #![warn(missing_docs)]
 
 pub mod admin;
+pub mod aws_profile;
 mod body;
 mod multipart;
 pub mod native;

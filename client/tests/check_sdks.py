@@ -206,7 +206,7 @@ def has_torch():
 
 
 @check
-def released_torch_example(sdk):
+def quick_torch_released_example(sdk):
     if has_torch():
         assert "resumed at step 3" in sdk.run(sys.executable, RELEASED / "train.py", sdk.addresses["tcp"], PYTHONPATH=os.pathsep.join(sys.path))
 
@@ -215,11 +215,19 @@ def released_torch_example(sdk):
 def torch_package(sdk):
     if not has_torch():
         return
-    python = {"PYTHONPATH": os.pathsep.join(sys.path)}
+    python = {"PYTHONPATH": os.pathsep.join(sys.path), "AWS_ENDPOINT_URL": sdk.cluster.http}
     sdk.everywhere(sys.executable, CLIENT / "python" / "examples" / "train.py", said="resumed at step 3", **python)
     for transport, only in ("tcp", ""), ("shm", "checkpoints"), ("http", "checkpoints"):
         checks = CLIENT / "python" / "tests" / "check_torch.py"
         print(sdk.run(sys.executable, checks, sdk.addresses[transport], only, **python), end="", flush=True)
+
+
+@check
+def quick_torch_guides_and_copies(sdk):
+    """The part of torch_package that takes only seconds."""
+    if has_torch():
+        command = [sys.executable, CLIENT / "python" / "tests" / "check_torch.py", sdk.addresses["shm"], "quick_"]
+        print(sdk.run(*command, PYTHONPATH=os.pathsep.join(sys.path), AWS_ENDPOINT_URL=sdk.cluster.http), end="", flush=True)
 
 
 def main():

@@ -28,6 +28,16 @@ fn assert_every_call_is_spawnable(client: &Client, device_region: &DeviceRegion)
         client.delete_bucket("b").await.unwrap();
         client.disconnect().await;
     });
+    assert_spawnable(async {
+        Client::from_environment(None).await.unwrap();
+        let client = Client::discover(ClientConfig::new("", ""), None)
+            .await
+            .unwrap();
+        client.get_each("b", Vec::new()).await;
+        client.put_each("b", &[], &PutOptions::default()).await;
+        client.head_many("b", &[]).await;
+        client.delete_many("b", &[]).await;
+    });
     let client = clone_client();
     assert_spawnable(async move {
         let body = client.buffer(1).await.unwrap().freeze();
@@ -172,7 +182,8 @@ fn every_public_call_is_covered() {
         for text_after_fn_keyword in source_text.split("\n    pub async fn ").skip(1) {
             let fn_name = text_after_fn_keyword.split('(').next().unwrap();
             assert!(
-                this_file_text.contains(&format!(".{fn_name}(")) || fn_name == "connect",
+                this_file_text.contains(&format!(".{fn_name}("))
+                    || this_file_text.contains(&format!("Client::{fn_name}(")),
                 "{fn_name} in {} is not called in client/tests/tasks.rs; add a call to it",
                 path.display()
             );

@@ -13,7 +13,9 @@ use tenfour_metadata_client::api::{ClusterCommand, Config, IndexResponse, ListPa
 use tenfour_ops::NotReady;
 use tenfour_ops::direct::DirectReadSettings;
 use tenfour_ops::encryption::EncryptionSettings;
+use tenfour_ops::rejection::Rejection;
 use tenfour_ops::replication::DestinationValidator;
+use tenfour_ops::share::AccountId;
 use tenfour_ops::transfer::{
     AccessError, Authorize, AuthorizedBucket, BatchLookup, BodyStream, ObjectSource, OpenObject,
     PutResult, ReadError, ReadRange, WriteDestination, WriteError,
@@ -119,6 +121,14 @@ impl Backend for Gateway {
         metadata
             .wait_for_time(metadata.group_of(bucket.id, key), time_ms)
             .await
+    }
+
+    async fn wait_for_ceilings(
+        &self,
+        account: AccountId,
+        request_count: usize,
+    ) -> Result<(), Rejection> {
+        self.state.shares.admit(account, request_count).await
     }
 
     async fn put(

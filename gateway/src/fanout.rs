@@ -50,6 +50,7 @@ use tenfour_ops::transport::TransportSet;
 use tenfour_placement::{ClusterMap, Tolerance};
 use tenfour_rdma::Frozen;
 use tenfour_types::Scaled;
+use tenfour_types::flow::Flow;
 use tenfour_types::limits::{PARITY_SHARDS, TOTAL_SHARDS};
 use tenfour_types::shard_service::ShardError;
 use tenfour_types::{DiskId, Epoch, NodeId, PlacementOverride, Shape, ShardIndex, StripeRow};
@@ -148,6 +149,22 @@ pub(crate) async fn write_stripe_shards(
     encoded_stripe: EncodedStripe,
     on_buffers_final: impl FnOnce(&AddressedStripe),
 ) -> Result<DurableStripe, FanoutError> {
+    write_stripe_shards_for_flow(
+        gateway_state,
+        Flow::default(),
+        encoded_stripe,
+        on_buffers_final,
+    )
+    .await
+}
+
+/// Like [`write_stripe_shards`], for a stripe that belongs to one user.
+pub(crate) async fn write_stripe_shards_for_flow(
+    gateway_state: &GatewayState,
+    flow: Flow,
+    encoded_stripe: EncodedStripe,
+    on_buffers_final: impl FnOnce(&AddressedStripe),
+) -> Result<DurableStripe, FanoutError> {
     let deadline = Instant::now() + gateway_state.write_timeout;
     let reservation = placement::reserve_placement(
         gateway_state,
@@ -188,6 +205,7 @@ pub(crate) async fn write_stripe_shards(
     on_buffers_final(&stripe);
     let mut fanout = Fanout {
         gateway_state,
+        flow,
         map,
         placement,
         min_tolerance,
@@ -249,6 +267,7 @@ struct ShardWriteAttempt<'a> {
 
 struct Fanout<'a> {
     gateway_state: &'a GatewayState,
+    flow: Flow,
     /// The cluster map that `placement` is based on. The stripe is committed with this map's epoch.
     map: Arc<ClusterMap>,
     placement: Placement,
@@ -318,7 +337,13 @@ impl<'a> Fanout<'a> {
         let provider = credit.provider();
         let record_bytes = shard_record.len();
         let send_failed = credit
-            .write_record(disk, shard_record, &self.inbox, self.attempts.len())
+            .write_record(
+                self.flow,
+                disk,
+                shard_record,
+                &self.inbox,
+                self.attempts.len(),
+            )
             .is_err();
         if !send_failed {
             self.transports.insert(provider);

@@ -13,6 +13,7 @@ use crate::nodes::{NodeRegistry, NodesConfig};
 use crate::pack::Packer;
 use crate::readiness::ReadinessChecker;
 use crate::shared::{GatewayState, LeaseReplacement, PIN_COMMITS_MAX};
+use crate::shares::ShareScheduler;
 use crate::single_flight::SingleFlight;
 use crate::usage::UsageCache;
 use arc_swap::ArcSwap;
@@ -271,6 +272,7 @@ impl Gateway {
             .await;
         let gateway_state = Arc::new(GatewayState {
             _job_report_task: metadata.start_job_reports(Reporter::Gateway(config.name.clone())),
+            shares: ShareScheduler::new(metadata.clone(), counters.clone()),
             name: config.name,
             cluster_id: config.cluster,
             cluster_key: config.cluster_key,

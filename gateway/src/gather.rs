@@ -383,6 +383,7 @@ impl Gather {
         });
         let epoch_and_feature_level = (epoch, self.gateway_state.metadata.level());
         let send_result = link.send_fetch(
+            self.user_flow.node_flow(),
             self.shard_ref(shard_index, disk),
             epoch_and_feature_level,
             range,

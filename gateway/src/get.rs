@@ -30,6 +30,7 @@ use crate::gateway::Gateway;
 use crate::gather::{Gather, GatherError};
 use crate::memory::readahead_pool::ReadaheadHandle;
 use crate::memory::{DECRYPT_BATCH_PACKAGES, UserFlow};
+use crate::shares::{Turn, Work};
 use buffer::{Prefetch, ReadBuffer, ReadStep};
 use bytes::Bytes;
 use encrypted::{EncryptedPackages, KeyState, next_encrypted_read_range};
@@ -52,7 +53,7 @@ use tenfour_ops::transfer::{
     ReadRange,
 };
 use tenfour_ops::transport::TransportSet;
-use tenfour_types::limits::{STRIPE_DATA_BYTES_MAX, TOTAL_SHARDS};
+use tenfour_types::limits::{SHARD_BYTES_MAX, STRIPE_DATA_BYTES_MAX, TOTAL_SHARDS};
 use tenfour_types::{Body, Extent, ObjectKey, VersionRef};
 use tokio::time::Instant;
 use version::ObjectVersion;
@@ -128,6 +129,7 @@ impl Gateway {
             };
             (group_id, query)
         };
+        let started_at = Instant::now();
         let (authorization, response, read_ticket) = loop {
             let lookup_future = self
                 .counters()
@@ -144,7 +146,13 @@ impl Gateway {
         };
         let view_and_ticket = (extract_object_view(response)?, read_ticket);
         let read_request = (key, version, requested_range);
-        self.open_looked_up_version(authorizer, &authorization, read_request, view_and_ticket)
+        let object =
+            self.open_looked_up_version(authorizer, &authorization, read_request, view_and_ticket)?;
+        let (start, end) = object.range;
+        self.state
+            .shares
+            .record_lookup(object.body.user_flow, end - start, started_at);
+        Ok(object)
     }
 
     /// Opens the version that a metadata lookup returned.
@@ -215,9 +223,8 @@ impl Gateway {
             } else {
                 KeyState::Unencrypted
             },
-            user_flow: UserFlow::for_account(
-                &authorizer.fair_queue_name(&self.metadata().config()),
-            ),
+            user_flow: self.state.shares.flow_for_request(authorizer),
+            charged_offset: start,
             max_step_bytes: STRIPE_DATA_BYTES_MAX,
             copy_end_offset: start,
             buffer: ReadBuffer::default(),
@@ -271,6 +278,8 @@ pub struct ObjectReader {
     end_offset: u64,
     key_state: KeyState,
     user_flow: UserFlow,
+    /// Offset of the first byte that no turn has covered.
+    charged_offset: u64,
     /// Maximum number of bytes in the next step.
     max_step_bytes: usize,
     /// Data before this offset is delivered as a copy, rather than lent to the client from the
@@ -290,6 +299,11 @@ pub struct ObjectReader {
 #[async_trait::async_trait]
 impl BodyStream for ObjectReader {
     async fn next(&mut self) -> Option<Result<Bytes, ReadError>> {
+        // Wait while the buffer is parked, so that other users can reclaim its memory.
+        let _turn = match self.take_turn_if_due().await {
+            Ok(turn) => turn,
+            Err(error) => return Some(Err(error)),
+        };
         self.unpark_buffer();
         loop {
             if let Some(bytes) = self.buffer.ready_chunks.pop_front() {
@@ -335,6 +349,26 @@ impl BodyStream for ObjectReader {
 }
 
 impl ObjectReader {
+    /// Takes a turn, unless earlier ones cover the next chunk. Cancel safe.
+    async fn take_turn_if_due(&mut self) -> Result<Turn, ReadError> {
+        let chunk_end = self
+            .end_offset
+            .min(self.delivered_offset + SHARD_BYTES_MAX as u64);
+        if self.user_flow.weight.is_none() || chunk_end <= self.charged_offset {
+            return Ok(Turn::default());
+        }
+        let shares = &self.gateway.state.shares;
+        let bytes = shares
+            .read_turn_bytes(self.user_flow.account)
+            .min(self.end_offset - self.charged_offset);
+        let turn = shares.take_turn(self.user_flow, Work::Read(bytes)).await?;
+        self.charged_offset += bytes;
+        turn.mark_busy();
+        // A cache hit waits only for the CPU. Yielding makes that wait a part of the turn.
+        tokio::task::yield_now().await;
+        Ok(turn)
+    }
+
     /// Takes back the parked buffer. If the buffer was evicted, its data is fetched again in small
     /// steps, which grow while the client keeps up. Whole-stripe steps would waste most of a stripe
     /// at each eviction of a slow client's buffer.

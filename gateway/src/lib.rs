@@ -25,6 +25,7 @@ mod put;
 mod quota;
 mod readiness;
 mod shared;
+mod shares;
 mod single_flight;
 mod stripe;
 mod usage;

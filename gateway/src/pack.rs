@@ -73,6 +73,8 @@ pub(crate) struct Packer {
 /// A small object's bytes, charged to the memory budget.
 pub(crate) struct SmallObject {
     pub(crate) bytes: Vec<u8>,
+    /// Cached objects share no stripe with others, which would keep their space from being freed.
+    pub(crate) is_in_cache_bucket: bool,
     /// The object's encryption key. The object is encrypted only when it is copied into the stripe,
     /// because the ciphertext depends on its stripe id and offset.
     data_key: Option<DataKey>,
@@ -230,6 +232,7 @@ impl Packer {
         };
         Ok(permit.map(|permit| SmallObject {
             bytes: vec![0; size],
+            is_in_cache_bucket: false,
             data_key: data_key.cloned(),
             budget_permit: Some(permit),
         }))
@@ -383,6 +386,12 @@ async fn write_batch_when_due(packer: Arc<Packer>) {
 async fn write_batch((batch, pending_by_group): ReadyBatch) {
     let mut non_empty_groups = pending_by_group
         .into_iter()
+        .flat_map(|(group_id, mut objects)| {
+            let cached_objects: Vec<_> = objects
+                .extract_if(.., |object| object.small_object.is_in_cache_bucket)
+                .collect();
+            [(group_id, objects), (group_id, cached_objects)]
+        })
         .filter(|(_, objects)| !objects.is_empty());
     let first_group = non_empty_groups.next();
     for (group_id, objects) in non_empty_groups {

@@ -23,11 +23,12 @@ use crate::commit::{Authorization, CommitError, QueryError};
 use crate::etag::{EtagHasher, StripeChecksums};
 use crate::etag::{EtagOptions, HashError, StripeSubmitter};
 use crate::failpoints;
-use crate::fanout::{DurableStripe, FanoutError, write_shape, write_stripe_shards};
+use crate::fanout::{DurableStripe, FanoutError, write_shape, write_stripe_shards_for_flow};
 use crate::gateway::Gateway;
 use crate::memory::UserFlow;
 use crate::pack::StripeBatch;
 use crate::shared::GatewayState;
+use crate::shares::{Turn, Work};
 use crate::stripe::{AddressedStripe, EncodedStripe, buffer_sizes};
 use crate::stripe::{StripeBuilder, StripeError};
 use append::AppendBody;
@@ -58,7 +59,9 @@ use tenfour_ops::transfer::{
 use tenfour_ops::transport::TransportSet;
 use tenfour_rdma::Buffer;
 use tenfour_types::limits::{PARTS_MAX, PUT_BYTES_MAX};
-use tenfour_types::{Body, Checksum, CommandId, Extent, Manifest, MetaGroupId, StripeRow};
+use tenfour_types::{
+    Body, BucketId, Checksum, CommandId, Extent, Manifest, MetaGroupId, StripeRow,
+};
 
 /// Maximum number of one request's stripes being written to the nodes concurrently.
 const STRIPES_IN_FLIGHT_MAX: usize = 2;
@@ -88,8 +91,7 @@ impl Gateway {
             .metadata()
             .group_of(authorization.bucket.id, destination.key());
 
-        let user_flow =
-            UserFlow::for_account(&authorizer.fair_queue_name(&self.metadata().config()));
+        let user_flow = self.state.shares.flow_for_request(authorizer);
         let mut append_body = None;
         let source: &mut dyn ObjectSource = if let WriteDestination::Append { .. } = destination {
             tenfour_ops::append::check_level(self.metadata().level())
@@ -101,8 +103,9 @@ impl Gateway {
         } else {
             source
         };
-        let (body_summary, mut durable_data) =
-            self.write_stripes(group_id, user_flow, source).await?;
+        let (body_summary, mut durable_data) = self
+            .write_stripes(authorization.bucket.id, group_id, user_flow, source)
+            .await?;
         durable_data.crcs = append_body.map(|body| body.crcs).unwrap_or_default();
 
         // 7. Commit the stripe rows and the manifest, with the precondition, in one Raft entry. The
@@ -121,9 +124,10 @@ impl Gateway {
 
     /// Runs steps 1 to 6, which write the data durably to stripes without committing them. The
     /// stripes belong to the metadata group `group_id`. `user_flow` identifies the user, so that
-    /// waits for memory are fair among users.
+    /// the stripes take turns with those of other users.
     pub(crate) async fn write_stripes(
         &self,
+        bucket_id: BucketId,
         group_id: MetaGroupId,
         user_flow: UserFlow,
         source: &mut dyn ObjectSource,
@@ -131,15 +135,26 @@ impl Gateway {
         let gateway_state = &*self.state;
         let data_key = source.data_key().cloned();
         let arrival = self.packer.announce(group_id, source.size());
-        if source.is_size_exact()
-            && arrival.should_pack
-            && let Some(small_object) = self
+        let should_pack = source.is_size_exact() && arrival.should_pack;
+        let mut small_object_turn = None;
+        if should_pack {
+            let work = Work::Write(source.size());
+            small_object_turn = Some(gateway_state.shares.take_turn(user_flow, work).await?);
+        }
+        if should_pack
+            && let Some(mut small_object) = self
                 .packer
                 .reserve_object_buffer(source.size(), data_key.as_ref())
                 .await?
         {
+            small_object.is_in_cache_bucket = bucket_id.is_cache();
             return self
-                .write_small_object(group_id, source, small_object)
+                .write_small_object(
+                    group_id,
+                    source,
+                    small_object,
+                    small_object_turn.unwrap_or_default(),
+                )
                 .await;
         }
         let metadata_lease = self.lease();
@@ -170,6 +185,15 @@ impl Gateway {
                 planner.plan_next_stripe(&gateway_state.memory, || write_shape(gateway_state))
             else {
                 break;
+            };
+            let turn = match small_object_turn.take() {
+                Some(turn) => turn,
+                None => {
+                    let work = Work::Write(geometry.data_bytes as u64);
+                    let turn_future = gateway_state.shares.take_turn(user_flow, work);
+                    drive_writes_during(&mut writes_in_flight, &mut written_stripes, turn_future)
+                        .await??
+                }
             };
             // 1. Allocate a stripe id under the gateway's metadata lease, and memory for one
             //    stripe. A crash leaves only an unused id. Ending the lease is all the cleanup that
@@ -242,6 +266,7 @@ impl Gateway {
                 stripe_builder,
                 hash_submitter,
                 planner.has_remaining_bytes(),
+                turn,
             ));
         }
         // Finish step 6 for the stripes that are still in flight. A crash leaves up to 14 durable
@@ -412,7 +437,9 @@ impl StripeWriter<'_> {
         stripe_builder: StripeBuilder,
         hash_submitter: Option<StripeSubmitter>,
         is_followed: bool,
+        turn: Turn,
     ) -> Result<WrittenStripe, FanoutError> {
+        turn.mark_busy();
         let codec = self.gateway_state.codec.clone();
         let counters = self.gateway_state.counters.clone();
         let stripe_id = stripe_ticket.id();
@@ -440,15 +467,16 @@ impl StripeWriter<'_> {
             pending_hash = hash_submitter.map(|submitter| submitter.submit(stripe_number, stripe));
             stored_chunks.extend(stripe.object_chunks());
         };
-        let write_future = self
-            .gateway_state
-            .counters
-            .fanout
-            .time_future(write_stripe_shards(
-                self.gateway_state,
-                encoded_stripe,
-                on_buffers_final,
-            ));
+        let write_future =
+            self.gateway_state
+                .counters
+                .fanout
+                .time_future(write_stripe_shards_for_flow(
+                    self.gateway_state,
+                    self.user_flow.node_flow(),
+                    encoded_stripe,
+                    on_buffers_final,
+                ));
         let durable_stripes = match trace::with_span("write stripe", write_future).await {
             Ok(durable_stripe) => vec![(stripe_ticket, durable_stripe)],
             Err(FanoutError::NeedsRewrite(_)) => {

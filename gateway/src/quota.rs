@@ -37,10 +37,10 @@ fn may_have_storage_quota(config: &Config, bucket_name: Option<&BucketName>) -> 
     bucket_name
         .and_then(|name| config.buckets.get(name))
         .is_none_or(|bucket| {
-            let has_bucket_quota = config
-                .settings
-                .get(&bucket.id)
-                .is_some_and(|settings| has_byte_or_object_limit(Quota::from_settings(settings)));
+            let has_bucket_quota = !bucket.id.is_cache()
+                && config.settings.get(&bucket.id).is_some_and(|settings| {
+                    has_byte_or_object_limit(Quota::from_settings(settings))
+                });
             has_bucket_quota
                 || has_byte_or_object_limit(owner_quota_from_config(config, &bucket.owner))
         })
@@ -121,12 +121,15 @@ impl Gateway {
                 _ => Usage::of_object(size),
             },
         };
-        self.check_quota_of_scope(
-            &pending_write,
-            QuotaScope::Bucket(bucket.id),
-            Quota::from_settings(&bucket.settings),
-        )
-        .await?;
+        // A cache evicts at its quota.
+        if !bucket.id.is_cache() {
+            self.check_quota_of_scope(
+                &pending_write,
+                QuotaScope::Bucket(bucket.id),
+                Quota::from_settings(&bucket.settings),
+            )
+            .await?;
+        }
         let owner_quota = owner_quota_from_config(&self.metadata().config(), &bucket.owner);
         self.check_quota_of_scope(
             &pending_write,

@@ -6,6 +6,7 @@ use crate::cache::ReadCache;
 use crate::etag::EtagFactory;
 use crate::memory::MemoryAllocator;
 use crate::nodes::NodeRegistry;
+use crate::shares::ShareScheduler;
 use crate::usage::UsageCache;
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
@@ -45,6 +46,7 @@ pub(crate) struct GatewayState {
     pub(crate) map_refresh_lock: tokio::sync::Mutex<()>,
     pub(crate) nodes: NodeRegistry,
     pub(crate) memory: MemoryAllocator,
+    pub(crate) shares: Arc<ShareScheduler>,
     pub(crate) cache: ReadCache,
     pub(crate) codec: Arc<dyn Codec>,
     pub(crate) etag_factory: EtagFactory,

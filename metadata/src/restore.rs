@@ -268,6 +268,7 @@ pub fn stage_restore(
             None => {
                 staged_replica.load_from_source(&mut source)?;
                 staged_replica.prepare_for_restart(&source, used_ids, locations, &members)?;
+                staged_replica.empty_cache_buckets()?;
                 comparison_totals =
                     staged_replica.reconcile_with_disks(shards_on_disks.take(), on_mismatch)?;
             }

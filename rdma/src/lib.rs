@@ -91,7 +91,7 @@ pub use memory::{
     Frozen, HostMemory, HostRegion, LeaseError, Pool,
 };
 pub use port::{PortKind, RdmaPort, list_ports};
-pub use rails::sort_nearest_first;
+pub use rails::{host_id, sort_nearest_first, source_address_for};
 pub use selection::{Fabric, FabricConfigError, ListenEndpoint, all_and_optional_providers};
 pub use tcp::{configure_socket, listen_on_tcp};
 pub use tenfour_types::Remote;

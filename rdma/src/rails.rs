@@ -224,8 +224,14 @@ fn interface_addresses(interface_name: &str) -> Vec<IpAddr> {
     matching_entries.map(|entry| entry.ip()).collect()
 }
 
+/// Identifies this host until it reboots, also across containers. Empty if unknown.
+pub fn host_id() -> String {
+    let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id");
+    boot_id.unwrap_or_default().trim().to_owned()
+}
+
 /// Returns the source address that the kernel would use to reach `destination`. Sends nothing.
-fn source_address_for(destination: IpAddr) -> Option<IpAddr> {
+pub fn source_address_for(destination: IpAddr) -> Option<IpAddr> {
     let wildcard_address: IpAddr = match destination {
         IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),

@@ -69,7 +69,7 @@ def gateway_counters() -> tuple[list[Metric], list[Metric]]:
             else:
                 # As in `add_gateway_counters`.
                 is_gauge = name == "cache_bytes" or name.startswith(("open_", "master_key_"))
-                counters.append(Metric(f"gateway_{name}", "gauge" if is_gauge else "counter", doc))
+                counters.append(Metric("gateway_" + re.sub("_nanos$", "_seconds", name), "gauge" if is_gauge else "counter", doc))
     counters += [Metric(f"gateway_STAGE_{suffix}", "counter", text) for suffix, text in STAGE_SUFFIXES.items()]
     for verb, unit in re.findall(r'"\{provider\}_(\w+)_(\w+)"', rust_source(MAIN_COUNTERS)):
         counters.append(Metric(f"gateway_TRANSPORT_{verb}_{unit}", "counter", f"{unit.capitalize()} of stripes {verb} over `verbs`, `shm` or `tcp`"))

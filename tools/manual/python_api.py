@@ -58,7 +58,8 @@ def render_signature(name: str, function: Function, is_constructor: bool = False
     parts += [parameter(argument, default) for argument, default in zip(arguments.kwonlyargs, arguments.kw_defaults)]
     if arguments.kwarg:
         parts.append(parameter(arguments.kwarg, stars="**"))
-    start = f"{'async ' if isinstance(function, ast.AsyncFunctionDef) else ''}{name}("
+    is_async = isinstance(function, ast.AsyncFunctionDef) and "blocking" not in decorators(function)
+    start = f"{'async ' if is_async else ''}{name}("
     end = ")" if is_constructor or not function.returns else f") -> {ast.unparse(function.returns)}"
     signature = start + ", ".join(parts) + end
     if len(signature) > SIGNATURE_COLUMNS_MAX:

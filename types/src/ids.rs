@@ -269,6 +269,17 @@ impl fmt::Debug for Digest {
     }
 }
 
+impl BucketId {
+    /// Set in the ids of cache buckets. A bucket gets a new id when it becomes a cache, so nothing
+    /// that was written to an ordinary bucket can be taken for cached data. Id counters stay far
+    /// below this bit, even after a restore.
+    pub const CACHE_BIT: u64 = 1 << 59;
+
+    pub const fn is_cache(self) -> bool {
+        self.0 & Self::CACHE_BIT != 0
+    }
+}
+
 /// Hashes a bucket id and an object key to a key slot (0..1024). Each key slot is assigned to one
 /// metadata group.
 pub fn key_slot(bucket_id: BucketId, key: &str) -> u16 {

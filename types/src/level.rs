@@ -152,6 +152,9 @@ pub const LINK_PROBES_LEVEL: Level = Level(5);
 /// them.
 pub const JOB_CONTROL_LEVEL: Level = Level(5);
 
+/// From this level on, users can have weights and ceilings, and requests to nodes can name a flow.
+pub const SHARES_LEVEL: Level = Level(5);
+
 /// From this level on, objects of more than 5 GiB can be encrypted in place.
 pub const STAGED_ENCRYPTION_LEVEL: Level = Level(5);
 
@@ -162,6 +165,9 @@ pub const CAUTIOUS_REPLICATION_LEVEL: Level = Level(5);
 
 /// From this level on, clients can append to objects.
 pub const APPEND_LEVEL: Level = Level(5);
+
+/// From this level on, a bucket can be a cache.
+pub const CACHE_BUCKETS_LEVEL: Level = Level(5);
 
 /// The number of variants of a serialized enum at each released feature level, starting with
 /// [`Level::FIRST`].

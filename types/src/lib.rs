@@ -15,6 +15,7 @@ pub mod backoff;
 pub mod bugs;
 pub mod codec;
 pub mod direct;
+pub mod flow;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
 mod ids;

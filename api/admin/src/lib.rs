@@ -22,7 +22,7 @@ pub use admin::{Deployment, MetricsHistory};
 pub use routes::AdminConfig;
 pub use sts::oidc::{IdentityProviderConfig, IssuerError};
 
-use admin::AdminState;
+use admin::{AdminState, Discovery};
 use call::Call;
 use hyper::body::Incoming;
 use hyper::http::request::Parts;
@@ -59,6 +59,7 @@ struct ApiHandler {
     /// time.
     change_lock: Mutex<()>,
     admin_state: AdminState,
+    discovery: Discovery,
 }
 
 impl ApiHandler {
@@ -78,6 +79,7 @@ impl ApiHandler {
             memory_budget,
             oidc_issuers,
             change_lock: Mutex::new(()),
+            discovery: Discovery::new(admin_config.client_endpoints.clone()),
             admin_state: AdminState::new(
                 &http_config.audit,
                 admin_config.metrics_history.clone(),

@@ -9,6 +9,7 @@ use hyper::body::Incoming;
 use hyper::http::request::Parts;
 use s3s::HttpResponse;
 use std::sync::Arc;
+use tenfour_metadata_client::api::endpoints::GatewayEndpoints;
 use tenfour_ops::key_usage::KeyUsageRecorder;
 use tenfour_s3::HttpConfig;
 use tenfour_s3::errors::Rejection;
@@ -25,6 +26,8 @@ pub struct AdminConfig {
     /// by default.
     pub identity_providers: Vec<IdentityProviderConfig>,
     pub deployment: Deployment,
+    /// Where this gateway serves the native protocol.
+    pub client_endpoints: Option<GatewayEndpoints>,
     /// The metrics history for the console's charts. It stays empty unless a task runs
     /// [`MetricsHistory::run_sampler`].
     pub metrics_history: MetricsHistory,

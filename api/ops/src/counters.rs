@@ -122,6 +122,12 @@ pub struct GatewayCounters {
     pub stale_map_rejections: AtomicU64,
     /// Requests that timed out waiting for memory.
     pub memory_timeouts: AtomicU64,
+    /// Time for which users were held back by their ceilings.
+    pub throttled_ceiling_nanos: AtomicU64,
+    /// Time for which users were held back in favour of others who had received less for their weight.
+    pub throttled_weight_nanos: AtomicU64,
+    /// Requests rejected with `SlowDown` because their user was too far over a ceiling.
+    pub throttled_rejections: AtomicU64,
     /// Event notifications that were delivered successfully.
     pub events_delivered: AtomicU64,
     /// Failed attempts to deliver an event. Each is retried.
@@ -191,6 +197,9 @@ impl GatewayCounters {
             ("damaged_packages", &self.decryption_failures),
             ("stale_views", &self.stale_map_rejections),
             ("overloads", &self.memory_timeouts),
+            ("throttled_ceiling_nanos", &self.throttled_ceiling_nanos),
+            ("throttled_weight_nanos", &self.throttled_weight_nanos),
+            ("throttled_rejections", &self.throttled_rejections),
             ("events_delivered", &self.events_delivered),
             ("events_failed", &self.events_failed),
             ("rdma_token_puts", &self.rdma_tokens.puts),

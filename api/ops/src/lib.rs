@@ -48,6 +48,7 @@ pub mod replication;
 pub mod requester;
 pub mod retention;
 pub mod sessions;
+pub mod share;
 pub mod stored_acls;
 pub mod trace;
 pub mod transfer;
@@ -159,6 +160,14 @@ pub trait Backend: Send + Sync + 'static {
     ) -> bool {
         false
     }
+    /// Charges requests to a user who has a ceiling. Front ends call [`admit`].
+    async fn wait_for_ceilings(
+        &self,
+        _account: share::AccountId,
+        _request_count: usize,
+    ) -> Result<(), rejection::Rejection> {
+        Ok(())
+    }
     /// Stores an object or a part.
     async fn put(
         &self,
@@ -243,6 +252,24 @@ pub trait Backend: Send + Sync + 'static {
     fn lifecycle_day(&self) -> Duration {
         lifecycle::DEFAULT_DAY_LENGTH
     }
+}
+
+/// Waits until the requester's ceilings allow `request_count` more requests. Fails with `SlowDown`
+/// if that would take too long. Bytes are charged later, by the data path.
+pub async fn admit(
+    backend: &dyn Backend,
+    requester: &requester::Requester,
+    request_count: usize,
+) -> Result<(), rejection::Rejection> {
+    let shares = share::ShareTable::of(&backend.config());
+    if shares.is_empty() {
+        return Ok(());
+    }
+    let account = share::AccountId::new(&requester.account_name(&backend.config()));
+    if shares.get(account).has_ceiling() {
+        backend.wait_for_ceilings(account, request_count).await?;
+    }
+    Ok(())
 }
 
 /// Builds the command for [`Backend::commit`].

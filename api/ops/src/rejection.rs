@@ -380,6 +380,9 @@ impl From<ClusterRejection> for Rejection {
                      state cannot be changed.";
                 rejection_with_status("InvalidBucketState", 409, message)
             }
+            ClusterRejection::CacheConflict => {
+                rejection_with_status("InvalidBucketState", 409, error.to_string())
+            }
             ClusterRejection::VersioningOff => {
                 let message = "Versioning must be 'Enabled' on the bucket to apply a Object Lock \
                      configuration";

@@ -337,6 +337,7 @@ fn method_name(operation: &Operation) -> &'static str {
         Operation::Get { .. } | Operation::GetCrc64 { .. } => "GET",
         Operation::GetMany { .. } => "GET MANY",
         Operation::PutMany { .. } => "PUT MANY",
+        Operation::HeadMany { .. } => "HEAD MANY",
         Operation::Head(_) => "HEAD",
         Operation::Handle(native::HandleOperation::Load) => "LOAD",
         Operation::Handle(native::HandleOperation::Close) => "CLOSE",

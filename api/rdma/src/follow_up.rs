@@ -50,7 +50,7 @@ impl FollowUpKind {
             }
             Operation::List { .. } => Some(Self::ListingCredit),
             Operation::CompleteUpload { .. } => Some(Self::Parts),
-            Operation::GetMany { .. } => Some(Self::ReadItems),
+            Operation::GetMany { .. } | Operation::HeadMany { .. } => Some(Self::ReadItems),
             Operation::PutMany { .. } => Some(Self::WriteItems),
             _ => None,
         }

@@ -95,15 +95,16 @@ impl SessionContext {
             let handles = self.handles.loaded_handles();
             let config = backend.config();
             self.refresh_attributes(&handles, &config, started_at).await;
-            let mut unreviewed_ids = Vec::new();
+            let has_ceiling = self.has_ceiling();
+            let mut withdrawn_ids = Vec::new();
             for (id, version) in &handles {
-                if version.needs_attribute_refresh(&config, started_at)
+                if (has_ceiling || version.needs_attribute_refresh(&config, started_at))
                     && self.handles.release_copy(*id)
                 {
-                    unreviewed_ids.push(*id);
+                    withdrawn_ids.push(*id);
                 }
             }
-            self.notify_withdrawn(unreviewed_ids);
+            self.notify_withdrawn(withdrawn_ids);
             self.revoke_denied_handles(&handles).await;
             drop((handles, config));
             interval_timer.await;

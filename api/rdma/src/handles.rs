@@ -179,6 +179,11 @@ impl SessionContext {
                 "the connection is encrypted, but RDMA READs would transfer the data unencrypted",
             ));
         }
+        if self.has_ceiling() {
+            return Err(one_sided_unavailable_error(
+                "the user has a ceiling, and the gateway cannot count one-sided reads",
+            ));
+        }
         let object_copies = &self.server.object_copies;
         let config = self.server.backend.config();
         let user = version.access_request().fair_queue_name(&config);

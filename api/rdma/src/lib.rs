@@ -23,6 +23,7 @@
 //! - The server never acts on memory that a client can still change.
 //! - No client can access another client's memory.
 
+mod admission;
 mod append;
 mod batch;
 mod body;

@@ -575,6 +575,9 @@ impl SessionContext {
         request: Request,
         state: &mut RequestState,
     ) -> (Result<Response, Rejection>, FinalWrite) {
+        if let Err(error) = self.admit(&request.operation).await {
+            return (Err(error), None);
+        }
         let Request {
             bucket,
             key,
@@ -608,7 +611,10 @@ impl SessionContext {
                     .await;
             }
             Operation::GetMany { count, .. } if version_selector == VersionSelector::Open(None) => {
-                Box::pin(self.open_many(&access, count, state)).await
+                Box::pin(self.look_up_many(&access, version_selector, count, state)).await
+            }
+            Operation::HeadMany { count } => {
+                Box::pin(self.look_up_many(&access, version_selector, count, state)).await
             }
             Operation::GetMany { count, destination } => {
                 Box::pin(self.get_many(&access, version_selector, count, destination, state)).await

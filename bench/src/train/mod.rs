@@ -22,6 +22,7 @@ mod read;
 mod report;
 mod set;
 mod shard;
+mod shares;
 mod store;
 mod tally;
 mod tenants;
@@ -101,6 +102,10 @@ pub struct TrainArguments {
     /// Duration of the tenant workload, in seconds.
     #[arg(long, value_name = "SECONDS", default_value_t = 5)]
     seconds: u64,
+    /// Run only two tenants, as users with weights 3 and 1. Prints the ratio of their write rates, and
+    /// that of a reader's p99 beside checkpoints to its p99 alone. The users stay, disabled.
+    #[arg(long, requires = "data")]
+    shares: bool,
     /// Also write the results to this file as JSON.
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
@@ -160,6 +165,14 @@ impl TrainArguments {
         Ok(())
     }
 
+    fn write_json(&self, report: &Value) -> Result<()> {
+        let Some(path) = &self.json else {
+            return Ok(());
+        };
+        std::fs::write(path, serde_json::to_vec_pretty(report)?)
+            .with_context(|| format!("failed to write {}", path.display()))
+    }
+
     fn is_enabled(&self, workload: Workload) -> bool {
         match workload {
             Workload::SingleImageGets | Workload::TarShards => true,
@@ -201,6 +214,13 @@ pub async fn run(arguments: TrainArguments) -> Result<()> {
         data_set: Arc::new(data_set),
     };
     let transports = runner.connect_transports().await?;
+    if arguments.shares {
+        let transports = transports
+            .into_iter()
+            .map(|(endpoint, transport)| (endpoint, transport.name));
+        let rows = shares::run(&runner, transports.collect()).await?;
+        return arguments.write_json(&json!({ "endpoint": gateway.http_endpoint, "shares": rows }));
+    }
     let upload_result =
         store::upload_missing_objects(&runner.data_set, &gateway.create_bucket_and_client().await?)
             .await;
@@ -234,13 +254,8 @@ pub async fn run(arguments: TrainArguments) -> Result<()> {
         }
     }
     report::print_results_table(&rows, &gateway.server_processes);
-    if let Some(path) = &arguments.json {
-        let json_rows: Vec<Value> = rows.iter().map(report::to_json).collect();
-        let json_report = json!({ "endpoint": gateway.http_endpoint, "stored_objects": uploaded_count, "rows": json_rows });
-        std::fs::write(path, serde_json::to_vec_pretty(&json_report)?)
-            .with_context(|| format!("failed to write {}", path.display()))?;
-    }
-    Ok(())
+    let json_rows: Vec<Value> = rows.iter().map(report::to_json).collect();
+    arguments.write_json(&json!({ "endpoint": gateway.http_endpoint, "stored_objects": uploaded_count, "rows": json_rows }))
 }
 
 struct WorkloadRunner<'a> {

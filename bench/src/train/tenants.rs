@@ -95,7 +95,7 @@ pub(super) async fn run_tenants(
 }
 
 /// Reads randomly chosen `objects` until the deadline.
-async fn read_random_objects(
+pub(super) async fn read_random_objects(
     data_set: &DataSet,
     objects: impl Iterator<Item = DataSetObject>,
     mut worker: Worker,

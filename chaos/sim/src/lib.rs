@@ -88,6 +88,9 @@ struct Arguments {
     /// Also append to logs, with competing writers and waiting readers.
     #[arg(long, conflicts_with = "permanent")]
     appends: bool,
+    /// Also use a cache bucket, whose objects expire and are evicted.
+    #[arg(long, conflicts_with = "permanent")]
+    cache: bool,
     /// Inject one fault of a metadata replica and one of a node that never end. The other machines
     /// must serve every request, and restore every stripe.
     #[arg(long, conflicts_with = "faults")]
@@ -150,6 +153,7 @@ impl Arguments {
             ("--backups", self.backups),
             ("--remotes", self.remotes),
             ("--appends", self.appends),
+            ("--cache", self.cache),
             ("--permanent", self.permanent),
         ];
         let set_flags = flags.into_iter().filter(|(_, is_set)| *is_set);

@@ -21,6 +21,7 @@ use tenfour_chaos::checks::appends::{AppendCounts, AppendWorkload};
 use tenfour_chaos::checks::availability::{
     RECOVERY_TIMEOUT, verify_all_data_readable, verify_endpoints_accept_writes,
 };
+use tenfour_chaos::checks::cache::{CacheCounts, CacheWorkload};
 use tenfour_chaos::checks::convergence::{
     REPAIR_TIMEOUT, unreachable_cluster_violation, wait_for_convergence_via,
 };
@@ -48,6 +49,7 @@ use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, sleep, timeout_at};
 
 const APPEND_TICK: Duration = Duration::from_millis(60);
+const CACHE_TICK: Duration = Duration::from_millis(40);
 
 /// Location and message of each panic in a simulated thread.
 static PANICS: Mutex<Vec<String>> = Mutex::new(Vec::new());
@@ -63,6 +65,7 @@ pub struct RunOptions {
     pub use_versioned_bucket: bool,
     pub use_direct_reads: bool,
     pub use_backups: bool,
+    pub use_cache_bucket: bool,
     pub use_remotes: bool,
     pub use_appends: bool,
     /// Whether faults never end, in place of those of `fault_spec`.
@@ -88,6 +91,7 @@ pub struct RunResult {
     /// The faults that were injected.
     pub faults: Vec<Fault>,
     pub append_counts: Option<AppendCounts>,
+    pub cache_counts: Option<CacheCounts>,
     pub violations: Vec<Violation>,
 }
 
@@ -157,6 +161,11 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
         remote_workload =
             Some(RemoteWorkload::start(&section, &config_path, &urls, SERVER_PORT, seed).await?);
     }
+    let mut cache_workload = None;
+    if options.use_cache_bucket {
+        cache_workload =
+            Some(CacheWorkload::start(metadata.clone(), &cluster.s3_endpoints()).await?);
+    }
     kernel::trace_message("the cluster is up; starting the load");
     let history_recorder = HistoryRecorder::default();
     let mut append_workload = None;
@@ -188,6 +197,8 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     let load_end = load_start + options.load_duration;
     let direct_read_task =
         direct_reader.map(|reader| tokio::task::spawn_local(reader.run(load_end)));
+    let cache_task = cache_workload
+        .map(|workload| tokio::task::spawn_local(workload.run(seed, CACHE_TICK, load_end)));
     let remote_task =
         remote_workload.map(|workload| tokio::task::spawn_local(workload.run(load_end)));
     let append_task = append_workload
@@ -288,6 +299,12 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     if let Some(direct_read_task) = direct_read_task {
         violations.extend(direct_read_task.await?.violations);
     }
+    let mut cache_counts = None;
+    if let Some(cache_task) = cache_task {
+        let (counts, violation) = cache_task.await?.finish(are_clocks_correct).await;
+        cache_counts = Some(counts);
+        violations.extend(violation);
+    }
     if let Some(remote_task) = remote_task {
         violations.extend(remote_task.await?.finish().await);
     }
@@ -348,9 +365,11 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
             .await;
             if let Some(workload) = &append_workload {
                 violations.extend(workload.verify().await);
-                if options.stores_only_current_objects() {
-                    violations.extend(check_live_bytes(&metadata).await);
-                }
+            }
+            if (options.use_appends || options.use_cache_bucket)
+                && options.stores_only_current_objects()
+            {
+                violations.extend(check_live_bytes(&metadata).await);
             }
             violations
         };
@@ -399,6 +418,7 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
         history,
         faults: faults.clone(),
         append_counts: append_workload.as_ref().map(AppendWorkload::counts),
+        cache_counts,
         violations,
     })
 }

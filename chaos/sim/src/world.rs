@@ -122,6 +122,7 @@ pub fn run_in_process(arguments: &Arguments) -> Result<bool> {
         use_backups: arguments.backups,
         use_remotes: arguments.remotes,
         use_appends: arguments.appends,
+        use_cache_bucket: arguments.cache,
         has_permanent_faults: arguments.permanent,
         fault_spec: arguments.fault_spec(),
         time_scale: arguments.timeout_scale,
@@ -173,6 +174,9 @@ fn format_summary(
             "INVARIANTS VIOLATED"
         }
     );
+    if let Some(counts) = &result.cache_counts {
+        let _ = writeln!(summary, "  {counts}");
+    }
     if let Some(counts) = result.append_counts {
         let _ = writeln!(summary, "  {counts}");
     }

@@ -4,6 +4,7 @@
 pub mod accounting;
 pub mod appends;
 pub mod availability;
+pub mod cache;
 pub mod convergence;
 pub mod disks;
 pub mod handles;

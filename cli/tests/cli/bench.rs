@@ -55,6 +55,27 @@ fn fabric_bench_runs_on_shm_and_tcp() {
 }
 
 #[test]
+fn cache_bench_has_no_rejected_put() {
+    let temp_dir = TestDirectory::new();
+    let dir = temp_dir.path().display().to_string();
+    let stdout = run_bench_expecting_success(&[
+        "cache",
+        "--quota=256KiB",
+        "--size=32KiB",
+        "--nodes=1",
+        "--timeout-scale=2",
+        "--folder",
+        &dir,
+    ]);
+    let row = stdout.lines().find(|line| line.trim().starts_with("cache"));
+    assert_eq!(
+        row.and_then(|row| row.split_whitespace().nth(2)),
+        Some("0"),
+        "{stdout}"
+    );
+}
+
+#[test]
 fn append_bench_reports_every_ratio() {
     let temp_dir = TestDirectory::new();
     let dir = temp_dir.path().display().to_string();

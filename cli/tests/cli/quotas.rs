@@ -227,6 +227,27 @@ fn concurrent_writes_fill_quota_without_exceeding_it() {
             show_output.contains("user ann-key-1234") && show_output.contains("2 of 2"),
             "{show_output}"
         );
+
+        let set_for_ann =
+            |flag, value| run_admin(&cluster, &["quota", "set", "--user", "ann", flag, value]);
+        for (flag, value) in [
+            ("--weight", "0"),
+            ("--weight", "101"),
+            ("--bytes-per-second", "1KiB"),
+            ("--requests-per-second", "0"),
+        ] {
+            assert!(!set_for_ann(flag, value).0, "{flag} {value}");
+        }
+        assert!(set_for_ann("--weight", "37").0);
+        let (_, output) = set_for_ann("--bytes-per-second", "50MiB");
+        assert!(
+            ["2 of 2", " 37 ", "50MiB"]
+                .iter()
+                .all(|text| output.contains(text)),
+            "{output}"
+        );
+        run_admin_expecting_success(&cluster, &["quota", "remove", "--user", "ann"]);
+        assert!(!run_admin_expecting_success(&cluster, &["quota", "show"]).contains("ann"));
     });
 }
 

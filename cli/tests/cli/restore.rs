@@ -1,6 +1,7 @@
 //! Tests `tenfour admin restore-metadata`, which restores a cluster's lost metadata. The command
 //! reads either a backup on the storage nodes' disks, or the last surviving metadata replica.
 
+mod cache;
 mod recovery;
 
 use crate::common::{
@@ -105,6 +106,7 @@ fn metadata_is_restored_from_disks_after_total_loss() {
             .await
     };
     block_on(put_future).expect("failed to store the encrypted object");
+    cache::create_and_overfill(&cluster);
     let backup_output = run_admin(&data_dir, &["backup-metadata"]);
     assert!(
         backup_output.status.success(),
@@ -118,6 +120,7 @@ fn metadata_is_restored_from_disks_after_total_loss() {
             .await
             .expect("failed to store the object")
     });
+    cache::expire_despite_backup(&cluster);
     // Add a node that the backup does not know about. Then wait for three marker files, which
     // record that the cluster has been bootstrapped:
     // - the new node writes `target/metadata` once it has contacted the metadata service;
@@ -349,6 +352,7 @@ fn metadata_is_restored_from_disks_after_total_loss() {
             object_body(5)
         );
     });
+    cache::verify_restored(&cluster);
     let kms_status_output = run_admin(&data_dir, &["kms", "status"]);
     assert!(
         kms_status_output.status.success()

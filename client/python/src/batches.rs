@@ -2,25 +2,22 @@
 //! batch is called an item. If an item fails, its exception is returned as its result instead of
 //! being raised.
 
-use crate::calls::{BUFFER_TOO_SMALL, ClientCore};
-use crate::client::{NativeClient, ObjectTuple, to_object_tuple};
+use crate::calls::ClientCore;
+use crate::client::{
+    NativeClient, parse_precondition, to_object_tuple, to_read_result_tuple, to_stored_tuple,
+};
+use crate::completion::{Call, Cleanup};
 use crate::errors;
-use crate::memory::{Memory, PythonMemory, readable_slice};
+use crate::memory::Memory;
 use pyo3::exceptions::PyBufferError;
 use pyo3::prelude::{Bound, IntoPyObject, Py, PyAny, PyResult, Python, pyfunction};
 use pyo3::types::PyBytes;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use tenfour_client::native::{
-    Buffer, Error, GetItem, GotItem, GotMany, Headers, Precondition, PutItem, PutOptions, Range,
-    Stored,
+    Buffer, Error, GetItem, GotItem, GotMany, Headers, PutOptions, Range,
 };
 
-/// Assumed size of each item. Used to size the buffer for the first batch request, before the real
-/// sizes are known.
-const GUESSED_ITEM_BYTES: usize = 128 << 10;
-/// If the unread items are larger than this on average, each is read with its own GET. That is
-/// faster for large items, because a batch request copies every item through an intermediate buffer
-/// (the staging buffer).
-const BATCH_AVERAGE_ITEM_BYTES_MAX: u64 = 1 << 20;
 /// Maximum size of the staging buffer, which receives all items of one batch request before they
 /// are copied into `bytes` objects.
 const STAGING_BYTES_MAX: usize = 32 << 20;
@@ -28,17 +25,6 @@ const STAGING_BYTES_MAX: usize = 32 << 20;
 /// A key, a start offset and an exclusive end offset. A negative start, `-n`, selects the object's
 /// last `n` bytes.
 type KeyAndRangeTuple = (String, i64, Option<u64>);
-/// The item's offset in the buffer, its length, its offset in the object, and the object's
-/// metadata.
-type ItemReadTuple = (usize, usize, u64, ObjectTuple);
-/// The result of a batch read:
-/// - a result for each item;
-/// - the total size of the items that did not fit in the buffer;
-/// - the name of the client-to-gateway transport.
-type BatchReadTuple = (Vec<ItemOutcome<ItemReadTuple>>, u64, String);
-/// The ETag, the name of the client-to-gateway transport, and the name of the gateway-to-node
-/// transport.
-type PutItemResultTuple = (String, String, String);
 
 /// An item's result as Python sees it: a value or an exception object.
 #[derive(IntoPyObject)]
@@ -66,13 +52,15 @@ fn to_get_item((key, start, stop): KeyAndRangeTuple) -> GetItem {
     })
 }
 
-fn require_host_memory(memory: Memory) -> PyResult<PythonMemory> {
-    match memory {
-        Memory::Host(memory) => Ok(memory),
-        Memory::Device(_) => Err(PyBufferError::new_err(
-            "batch calls support only host memory: for an array on a GPU, use put_object or get_object_into",
-        )),
-    }
+fn to_outcomes<T, U>(
+    py: Python<'_>,
+    results: Vec<Result<T, Error>>,
+    convert: impl Fn(T) -> U,
+) -> Vec<ItemOutcome<U>> {
+    results
+        .into_iter()
+        .map(|result| ItemOutcome::new(py, result.map(&convert)))
+        .collect()
 }
 
 /// Allocates a staging buffer and reads the items into it. The buffer's size is `buffer_bytes`,
@@ -93,88 +81,119 @@ async fn read_into_staging_buffer(
     };
     let (buffer, result) = core.client.get_many(bucket, items, buffer).await;
     let batch_result = result?;
+    core.record_copy(
+        batch_result
+            .items
+            .iter()
+            .flatten()
+            .map(|item| item.bytes)
+            .sum(),
+    );
     Ok((buffer.ok_or(Error::Broken)?, batch_result))
 }
 
-/// Reads items into new `bytes` objects. Returns `None` for each item that is too large to benefit
-/// from a batch. The caller must read those items with single GETs.
+/// Reads items into new `bytes` objects, through a staging buffer of `buffer_bytes`. The result also has
+/// the total size of the items that did not fit.
 #[pyfunction]
 pub fn get_many(
     py: Python<'_>,
     client: &NativeClient,
-    bucket: &str,
+    bucket: String,
     items: Vec<KeyAndRangeTuple>,
-) -> PyResult<Vec<Option<ItemOutcome<Py<PyBytes>>>>> {
-    let core = client.core(py)?;
-    let mut item_outcomes: Vec<_> = items.iter().map(|_| None).collect();
-    let mut buffer_bytes = items.len() * GUESSED_ITEM_BYTES;
-    let mut unread_indexes_and_items: (Vec<usize>, Vec<GetItem>) =
-        items.into_iter().map(to_get_item).enumerate().unzip();
-    let mut are_sizes_known = false;
-    while !unread_indexes_and_items.0.is_empty() {
-        let (indexes, items) = std::mem::take(&mut unread_indexes_and_items);
-        let (buffer, batch_result) = core.wait(py, || {
-            read_into_staging_buffer(&core, bucket, &items, buffer_bytes)
-        })?;
-        let requested_count = items.len();
-        for ((index, item), result) in indexes.into_iter().zip(items).zip(batch_result.items) {
-            if matches!(&result, Err(error) if error.code() == Some(BUFFER_TOO_SMALL)) {
-                unread_indexes_and_items.0.push(index);
-                unread_indexes_and_items.1.push(item);
-                continue;
-            }
-            let copy_to_bytes_object = |item: GotItem| {
-                core.record_copy(item.bytes);
-                PyBytes::new(py, &buffer[item.span()]).unbind()
-            };
-            item_outcomes[index] = Some(ItemOutcome::new(py, result.map(copy_to_bytes_object)));
-        }
-        // Once the buffer is sized from the real item sizes, each request should read at least one
-        // item. If a request reads none, the objects are growing or exceed `STAGING_BYTES_MAX`.
-        // Leave those objects to the caller, which reads each with its own GET.
-        let is_stuck = are_sizes_known && unread_indexes_and_items.0.len() == requested_count;
-        if is_stuck
-            || batch_result.missing_bytes
-                > unread_indexes_and_items.0.len() as u64 * BATCH_AVERAGE_ITEM_BYTES_MAX
-        {
-            break;
-        }
-        (buffer_bytes, are_sizes_known) = (batch_result.missing_bytes as usize, true);
-    }
-    Ok(item_outcomes)
+    buffer_bytes: usize,
+) -> PyResult<Call> {
+    let items: Vec<GetItem> = items.into_iter().map(to_get_item).collect();
+    let run = move |core: Arc<ClientCore>| async move {
+        read_into_staging_buffer(&core, &bucket, &items, buffer_bytes).await
+    };
+    Ok(Call::new(
+        client.core(py)?,
+        Cleanup::None,
+        run,
+        |py, (buffer, batch)| {
+            let to_bytes = |item: GotItem| PyBytes::new(py, &buffer[item.span()]).unbind();
+            Ok((to_outcomes(py, batch.items, to_bytes), batch.missing_bytes))
+        },
+    ))
 }
 
-/// Reads items into the caller's buffer.
+/// Packs items into the caller's buffer.
 #[pyfunction]
 pub fn get_many_into(
     py: Python<'_>,
     client: &NativeClient,
-    bucket: &str,
+    bucket: String,
     items: Vec<KeyAndRangeTuple>,
     buffer: &Bound<'_, PyAny>,
-) -> PyResult<BatchReadTuple> {
+) -> PyResult<Call> {
     let core = client.core(py)?;
     let items: Vec<GetItem> = items.into_iter().map(to_get_item).collect();
-    let memory = require_host_memory(Memory::from_writable_object(buffer)?)?;
-    let batch_result = core
-        .wait_or_disconnect(py, || async {
-            let destination = core.prepare_destination(memory).await?;
-            core.client.get_many(bucket, &items, destination).await.1
-        })?
-        .map_err(|error| errors::to_exception(py, &error))?;
-    let to_tuple = |item: GotItem| {
-        let object = to_object_tuple(item.object);
-        (item.offset, item.bytes, item.range.0, object)
+    let Memory::Host(memory) = Memory::from_writable_object(buffer)? else {
+        return Err(PyBufferError::new_err(
+            "get_many_into supports only host memory: for arrays on a GPU, use get_each_into",
+        ));
     };
-    let item_outcomes = batch_result
-        .items
-        .into_iter()
-        .map(|result| ItemOutcome::new(py, result.map(to_tuple)));
-    Ok((
-        item_outcomes.collect(),
-        batch_result.missing_bytes,
-        batch_result.served.carrier,
-    ))
+    let run = |core: Arc<ClientCore>| async move {
+        let destination = core.prepare_destination(memory).await?;
+        core.client.get_many(&bucket, &items, destination).await.1
+    };
+    let cleanup = Cleanup::StopWrites(Arc::default());
+    Ok(Call::new(core, cleanup, run, |py, batch| {
+        let to_tuple = |item: GotItem| {
+            (
+                item.offset,
+                item.bytes,
+                item.range.0,
+                to_object_tuple(item.object),
+            )
+        };
+        Ok((
+            to_outcomes(py, batch.items, to_tuple),
+            batch.missing_bytes,
+            batch.served.carrier,
+        ))
+    }))
+}
+
+/// Reads each item into its own buffer.
+#[pyfunction]
+pub fn get_each_into(
+    py: Python<'_>,
+    client: &NativeClient,
+    bucket: String,
+    items: Vec<(KeyAndRangeTuple, Bound<'_, PyAny>)>,
+) -> PyResult<Call> {
+    let core = client.core(py)?;
+    let mut reads = Vec::new();
+    for (item, buffer) in items {
+        let memory = core.resolve_memory(py, Memory::from_writable_object(&buffer)?)?;
+        reads.push((to_get_item(item), memory));
+    }
+    let is_interrupted = Arc::<AtomicBool>::default();
+    let cleanup = Cleanup::StopWrites(is_interrupted.clone());
+    let run = |core: Arc<ClientCore>| async move {
+        let mut items = Vec::new();
+        for (item, memory) in reads {
+            items.push((item, core.prepare_batch_destination(memory).await?));
+        }
+        let mut items = items.into_iter();
+        let items = std::iter::from_fn(move || {
+            items
+                .next()
+                .filter(|_| !is_interrupted.load(Ordering::Relaxed))
+        });
+        let results = core.client.get_each(&bucket, items).await;
+        // Dropping the destinations may deregister them, which must not happen under the GIL.
+        Ok(results
+            .into_iter()
+            .map(|result| result.map(|(_, got)| got))
+            .collect::<Vec<_>>())
+    };
+    Ok(Call::new(core, cleanup, run, |py, results| {
+        Ok(to_outcomes(py, results, |got| {
+            to_read_result_tuple(got.into())
+        }))
+    }))
 }
 
 /// Stores buffers as objects, all with the same headers.
@@ -182,34 +201,69 @@ pub fn get_many_into(
 pub fn put_many(
     py: Python<'_>,
     client: &NativeClient,
-    bucket: &str,
+    bucket: String,
     objects: Vec<(String, Bound<'_, PyAny>)>,
     headers: Vec<(String, String)>,
     only_if_absent: bool,
-) -> PyResult<Vec<ItemOutcome<PutItemResultTuple>>> {
+    wants_fast_etag: bool,
+) -> PyResult<Call> {
     let core = client.core(py)?;
     let options = PutOptions {
         headers: Headers(headers),
-        precondition: match only_if_absent {
-            true => Precondition::Absent,
-            false => Precondition::None,
-        },
+        precondition: parse_precondition(None, only_if_absent)?,
         ..PutOptions::default()
     };
-    let mut items = Vec::with_capacity(objects.len());
-    for (key, python_buffer) in objects {
-        let host_region = core
-            .client
-            .adopt(require_host_memory(Memory::from_object(&python_buffer)?)?);
-        let body = readable_slice(&host_region, 0..host_region.bytes())
-            .map_err(|error| errors::to_exception(py, &error))?;
-        items.push(PutItem::new(key, body).with_options(options.clone()));
+    let mut writes = Vec::new();
+    for (key, data) in objects {
+        writes.push((key, core.resolve_memory(py, Memory::from_object(&data)?)?));
     }
-    let client = &core.client;
-    let put_results = core.wait(py, || async move { client.put_many(bucket, &items).await })?;
-    let to_tuple = |Stored { etag, served, .. }| (etag.to_string(), served.carrier, served.fabric);
-    Ok(put_results
-        .into_iter()
-        .map(|result| ItemOutcome::new(py, result.map(to_tuple)))
-        .collect())
+    let client = core.client_for_puts(wants_fast_etag);
+    let run = |core: Arc<ClientCore>| async move {
+        // Without any gateway, the call fails as a whole.
+        client.transport().await?;
+        let mut items = Vec::new();
+        for (key, memory) in writes {
+            items.push((key, core.prepare_batch_source(memory).await?));
+        }
+        Ok(client.put_each(&bucket, &items, &options).await)
+    };
+    Ok(Call::new(core, Cleanup::None, run, |py, results| {
+        Ok(to_outcomes(py, results, |stored| {
+            to_stored_tuple((stored, None))
+        }))
+    }))
+}
+
+#[pyfunction]
+pub fn exists_many(
+    py: Python<'_>,
+    client: &NativeClient,
+    bucket: String,
+    keys: Vec<String>,
+) -> PyResult<Call> {
+    let run =
+        |core: Arc<ClientCore>| async move { Ok(core.client.head_many(&bucket, &keys).await) };
+    Ok(Call::new(
+        client.core(py)?,
+        Cleanup::None,
+        run,
+        |py, results| Ok(to_outcomes(py, results, |object| object.is_some())),
+    ))
+}
+
+#[pyfunction]
+pub fn delete_many(
+    py: Python<'_>,
+    client: &NativeClient,
+    bucket: String,
+    keys: Vec<String>,
+) -> PyResult<Call> {
+    let run =
+        |core: Arc<ClientCore>| async move { Ok(core.client.delete_many(&bucket, &keys).await) };
+    Ok(Call::new(
+        client.core(py)?,
+        Cleanup::None,
+        run,
+        |py, results| Ok(to_outcomes(py, results, |()| py.None())),
+    ))
 }

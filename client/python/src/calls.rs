@@ -6,22 +6,18 @@
 
 use crate::errors;
 use crate::memory::{Memory, PythonMemory, readable_slice, writable_slice};
-use crate::parts::{Body, Upload};
 use crate::registrations::{IDLE_TIMEOUT, RegionSlice, RegistrationCache};
-use crate::waiting::{PendingShutdown, block_on_interruptibly, block_on_with_cleanup, disconnect};
+use crate::waiting::{PendingShutdown, block_on_interruptibly};
 use pyo3::exceptions::PyBufferError;
 use pyo3::prelude::{PyResult, Python};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 use tenfour_client::native::{
-    Buffer, Client, ClientConfig, Conditions, DeviceRegion, ETag, Error, Frozen, GetOptions, Got,
-    HostMemory, HostRegion, ObjectHandle, ObjectInfo, PutOptions, Range, ReadMode, Refusal, Retry,
-    Stored, Tag,
+    Buffer, Client, Conditions, Destination, DeviceRegion, ETag, Error, Frozen, GetOptions, Got,
+    HostMemory, HostRegion, ObjectHandle, ObjectInfo, Range, ReadMode, Refusal, Retry, Source, Tag,
 };
 use tokio::runtime::{Builder, Handle, Runtime};
-use tokio::time::timeout;
 
 /// Size of the first read of an object whose size is unknown. Most objects are smaller than this,
 /// so reading them takes one round trip.
@@ -30,10 +26,9 @@ pub const INITIAL_READ_BYTES: usize = 64 << 10;
 const READ_RESTARTS_MAX: u32 = 5;
 /// Attempt numbers for a read that needs several GETs. Such a read restarts if the object is
 /// replaced between two GETs.
-pub const READ_ATTEMPTS: RangeInclusive<u32> = 0..=READ_RESTARTS_MAX;
+const READ_ATTEMPTS: RangeInclusive<u32> = 0..=READ_RESTARTS_MAX;
 /// Maximum size of one GET; larger reads are split.
 const GET_BYTES_MAX: usize = 1 << 30;
-const INTERRUPTED_CALL_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// Error code for a destination buffer that is too small. The client generates it, not the gateway.
 pub const BUFFER_TOO_SMALL: &str = "BufferTooSmall";
 
@@ -45,13 +40,13 @@ pub struct ClientCore {
     /// their memory would cost more than the copy.
     zero_copy_min_bytes: usize,
     /// Objects larger than this are stored with a multipart upload, in parts of this size.
-    part_bytes: usize,
+    pub part_bytes: usize,
     /// Bytes of object data that this Python binding has copied. The Rust SDK counts its own copies
     /// separately.
     copied_bytes: AtomicU64,
     /// Each object handle holds a clone.
     pub open_handle_token: Arc<()>,
-    runtime_handle: Handle,
+    pub runtime_handle: Handle,
     /// `None` after shutdown.
     runtime: Option<Runtime>,
 }
@@ -92,7 +87,7 @@ impl ReadRequest<'_> {
 
     /// Returns whether the read should restart. It should if `error` shows that the object was
     /// replaced during the read, the caller did not require a specific ETag, and retries remain.
-    pub fn should_restart(&self, error: &Error, attempt: u32) -> bool {
+    fn should_restart(&self, error: &Error, attempt: u32) -> bool {
         error.code() == Some("PreconditionFailed")
             && self.etag.is_none()
             && attempt < READ_RESTARTS_MAX
@@ -103,7 +98,7 @@ impl ClientCore {
     /// Starts a runtime and connects to a gateway. Releases the GIL while connecting.
     pub fn connect(
         py: Python<'_>,
-        config: ClientConfig,
+        connect: impl Future<Output = Result<Client, Error>> + Send,
         zero_copy_min_bytes: usize,
         cache_bytes: usize,
         part_bytes: usize,
@@ -114,9 +109,8 @@ impl ClientCore {
             .thread_name("tenfour")
             .enable_all()
             .build()?;
-        let client =
-            block_on_interruptibly(py, tokio_runtime.handle(), || Client::connect(config))?
-                .map_err(|error| errors::to_exception(py, &error))?;
+        let client = block_on_interruptibly(py, tokio_runtime.handle(), || connect)?
+            .map_err(|error| errors::to_exception(py, &error))?;
         let registration_cache = RegistrationCache::new(cache_bytes);
         let weak_registration_cache = Arc::downgrade(&registration_cache);
         tokio_runtime.spawn(async move {
@@ -148,42 +142,8 @@ impl ClientCore {
         py: Python<'_>,
         call: impl FnOnce() -> C + Send,
     ) -> PyResult<T> {
-        self.wait_for_result(py, call)?
+        block_on_interruptibly(py, &self.runtime_handle, call)?
             .map_err(|error| errors::to_exception(py, &error))
-    }
-
-    /// Like `wait`, but returns the future's error as a value. Raises an exception only if a signal
-    /// or a `Cancellation` interrupts the wait.
-    pub fn wait_for_result<T: Send, C: Future<Output = Result<T, Error>>>(
-        &self,
-        py: Python<'_>,
-        call: impl FnOnce() -> C + Send,
-    ) -> PyResult<Result<T, Error>> {
-        block_on_interruptibly(py, &self.runtime_handle, call)
-    }
-
-    /// Like `wait_for_result`, but for a call that writes into the caller's memory. If the wait is
-    /// interrupted, the gateway must not write to that memory after this method returns.
-    ///
-    /// Closing the connection ensures that, but also releases the versions that open handles pin.
-    /// So if there are any, the call first gets `INTERRUPTED_CALL_GRACE_PERIOD` to end by itself.
-    pub fn wait_or_disconnect<T: Send, C: Future<Output = Result<T, Error>>>(
-        &self,
-        py: Python<'_>,
-        call: impl FnOnce() -> C + Send,
-    ) -> PyResult<Result<T, Error>> {
-        block_on_with_cleanup(py, &self.runtime_handle, call, |call_future| {
-            let has_open_handles = Arc::strong_count(&self.open_handle_token) > 1;
-            let has_ended = self.runtime_handle.block_on(async move {
-                has_open_handles
-                    && timeout(INTERRUPTED_CALL_GRACE_PERIOD, call_future)
-                        .await
-                        .is_ok()
-            });
-            if !has_ended {
-                disconnect(&self.runtime_handle, &self.client);
-            }
-        })
     }
 
     /// Makes memory ready for a transfer. For GPU memory, validates the address with the CUDA
@@ -201,41 +161,42 @@ impl ClientCore {
         }
     }
 
-    /// Stores an object, with a multipart upload if it is larger than `part_bytes`. If the bucket
-    /// is versioned, also returns the new version id.
-    pub fn put(
-        &self,
-        py: Python<'_>,
-        bucket: &str,
-        key: &str,
-        memory: Memory,
-        options: &PutOptions,
-        wants_fast_etag: bool,
-    ) -> PyResult<(Stored, Option<String>)> {
-        let client = if wants_fast_etag {
+    pub fn client_for_puts(&self, wants_fast_etag: bool) -> Client {
+        if wants_fast_etag {
             self.client.with_fast_etags()
         } else {
             self.client.clone()
-        };
-        let upload = Upload::new(&self.client, bucket, key);
-        let resolved_memory = self.resolve_memory(py, memory)?;
-        let result = self.wait(py, || async {
-            let body = match resolved_memory {
-                ResolvedMemory::Host(memory) => Body::Host(self.prepare_put_body(memory).await?),
-                ResolvedMemory::Device(region) => Body::Device(region),
-            };
-            if body.len() > self.part_bytes {
-                return upload.store(&body, options, self.part_bytes).await;
-            }
-            body.store(&client, (bucket, key), options).await
-        });
-        if result.is_err() {
-            // Abort the multipart upload, if one was started. If the abort fails, report the
-            // original error, which is more useful. If a signal interrupts the abort, raise the
-            // signal's exception instead.
-            drop(self.wait_for_result(py, || upload.abort())?);
         }
-        result
+    }
+
+    pub async fn prepare_source(&self, memory: ResolvedMemory) -> Result<Source, Error> {
+        Ok(match memory {
+            ResolvedMemory::Host(memory) => Source::Host(self.prepare_put_body(memory).await?),
+            ResolvedMemory::Device(region) => Source::Device(region),
+        })
+    }
+
+    /// Takes no pool buffer, since a batch holds all of its sources at once.
+    pub async fn prepare_batch_source(&self, memory: ResolvedMemory) -> Result<Source, Error> {
+        match memory {
+            ResolvedMemory::Host(memory) if memory.bytes() < self.zero_copy_min_bytes => {
+                let region = self.client.adopt(memory);
+                readable_slice(&region, 0..region.bytes()).map(Source::Host)
+            }
+            memory => self.prepare_source(memory).await,
+        }
+    }
+
+    pub async fn prepare_batch_destination(
+        &self,
+        memory: ResolvedMemory,
+    ) -> Result<Destination, Error> {
+        Ok(match memory {
+            ResolvedMemory::Host(memory) => {
+                Destination::Host(self.prepare_destination(memory).await?)
+            }
+            ResolvedMemory::Device(region) => Destination::Device(region),
+        })
     }
 
     pub async fn prepare_put_body(&self, memory: PythonMemory) -> Result<Frozen, Error> {
@@ -454,8 +415,14 @@ impl ClientCore {
         &self,
         handle: &ObjectHandle,
         position: u64,
-        memory: PythonMemory,
+        destination: ResolvedMemory,
     ) -> Result<usize, Error> {
+        let memory = match destination {
+            ResolvedMemory::Host(memory) => memory,
+            ResolvedMemory::Device(region) => {
+                return handle.read_to_device(position, &region).await;
+            }
+        };
         let destination_bytes = memory.bytes();
         let uses_rdma_device =
             !self.read_uses_cpu_copy(handle, destination_bytes) && self.uses_rdma_device().await?;

@@ -1,21 +1,23 @@
 //! The class `tenfour._native.NativeClient`. Its methods take plain arguments and return tuples,
 //! which `python/tenfour` wraps in named types.
 
-use crate::calls::{
-    BUFFER_TOO_SMALL, ClientCore, INITIAL_READ_BYTES, READ_ATTEMPTS, ReadRequest, ReadResult,
-};
+use crate::calls::{BUFFER_TOO_SMALL, ClientCore, INITIAL_READ_BYTES, ReadRequest, ReadResult};
+use crate::completion::{Call, Cleanup};
 use crate::errors;
 use crate::memory::{Memory, PythonMemory, writable_slice};
+use crate::parts::Upload;
 use parking_lot::Mutex;
 use pyo3::exceptions::PyValueError;
-use pyo3::prelude::{Bound, Py, PyAny, PyErr, PyResult, Python, pyclass, pymethods};
+use pyo3::prelude::{Bound, PyAny, PyErr, PyResult, Python, pyclass, pymethods};
 use pyo3::types::PyBytes;
 use std::os::fd::RawFd;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tenfour_client::native::{
-    ClientConfig, CustomerKey, ETag, Endpoint, Entry, Error, From as ListFrom, GetOptions, Headers,
-    ListOptions, ObjectInfo, Precondition, PutMode, PutOptions, VersionEntry, parse_etag,
+    Client, ClientConfig, CustomerKey, ETag, Endpoint, Entry, Error, From as ListFrom, GetOptions,
+    Headers, ListOptions, ObjectInfo, Precondition, PutMode, PutOptions, Stored, VersionEntry,
+    parse_etag,
 };
 use tenfour_types::limits::{PART_BYTES_MIN, PUT_BYTES_MAX};
 use tenfour_types::native::VersionSelector;
@@ -23,7 +25,7 @@ use tenfour_types::native::VersionSelector;
 /// The result of a GET or HEAD as returned to Python: size, ETag, modification time (Unix ms),
 /// headers, the range that was read, the client-to-gateway transport, and the gateway-to-node
 /// transport.
-type ReadResultTuple = (
+pub type ReadResultTuple = (
     u64,
     String,
     u64,
@@ -32,6 +34,8 @@ type ReadResultTuple = (
     String,
     String,
 );
+/// The ETag, the client-to-gateway transport, the gateway-to-node transport, and the version id.
+pub type StoredTuple = (String, String, String, Option<String>);
 /// An object's size, ETag, modification time (Unix ms) and headers.
 pub type ObjectTuple = (u64, String, u64, Vec<(String, String)>);
 /// One page of an object listing: the objects, the common prefixes, and the continuation token.
@@ -78,6 +82,8 @@ impl NativeClient {
         traffic_class: u8,
         wire_encryption: &str,
         customer_key: Option<&[u8]>,
+        discover: bool,
+        ca_bundle: Option<PathBuf>,
     ) -> PyResult<Self> {
         if pool_bytes < INITIAL_READ_BYTES {
             let message =
@@ -112,40 +118,34 @@ impl NativeClient {
                  not negative"
             ))
         })?;
-        let core = ClientCore::connect(py, config, zero_copy_from, kept_bytes, part_bytes)?;
+        let connect = async move {
+            match discover {
+                true => Client::discover(config, ca_bundle.as_deref()).await,
+                false => Client::connect(config).await,
+            }
+        };
+        let core = ClientCore::connect(py, connect, zero_copy_from, kept_bytes, part_bytes)?;
         Ok(Self {
             shared_core: Mutex::new(Some(Arc::new(core))),
             creator_pid: std::process::id(),
         })
     }
 
-    /// Stores a buffer as an object. Returns the ETag, the client-to-gateway transport, the
-    /// gateway-to-node transport, and the version id.
     #[allow(clippy::too_many_arguments)] // As above.
     fn put(
         &self,
         py: Python<'_>,
-        bucket: &str,
-        key: &str,
+        bucket: String,
+        key: String,
         data: &Bound<'_, PyAny>,
         headers: Vec<(String, String)>,
         if_match: Option<&str>,
         only_if_absent: bool,
         mode: &str,
         wants_fast_etag: bool,
-    ) -> PyResult<(String, String, String, Option<String>)> {
+    ) -> PyResult<Call> {
         let core = self.core(py)?;
-        let precondition = match (if_match, only_if_absent) {
-            (None, false) => Precondition::None,
-            (None, true) => Precondition::Absent,
-            (Some("*"), false) => Precondition::Present,
-            (Some(text), false) => Precondition::Match(vec![parse_etag_argument(text)?]),
-            (Some(_), true) => {
-                return Err(PyValueError::new_err(
-                    "if_match and only_if_absent are mutually exclusive",
-                ));
-            }
-        };
+        let precondition = parse_precondition(if_match, only_if_absent)?;
         let mode = match mode {
             "auto" => PutMode::Auto,
             "push" => PutMode::Push,
@@ -156,191 +156,120 @@ impl NativeClient {
                 )));
             }
         };
-        let memory = Memory::from_object(data)?;
+        let memory = core.resolve_memory(py, Memory::from_object(data)?)?;
         let options = PutOptions {
             headers: Headers(headers),
             precondition,
             mode,
             ..PutOptions::default()
         };
-        let (put_result, version_id) =
-            core.put(py, bucket, key, memory, &options, wants_fast_etag)?;
-        Ok((
-            put_result.etag.to_string(),
-            put_result.served.carrier,
-            put_result.served.fabric,
-            version_id,
+        let upload = Arc::new(Upload::new(
+            core.client_for_puts(wants_fast_etag),
+            bucket,
+            key,
+        ));
+        let cleanup = Cleanup::Abort(upload.clone());
+        let run = |core: Arc<ClientCore>| async move {
+            let source = core.prepare_source(memory).await?;
+            upload.store(&source, &options, core.part_bytes).await
+        };
+        Ok(Call::new(core, cleanup, run, |_, stored| {
+            Ok(to_stored_tuple(stored))
+        }))
+    }
+
+    /// Reads up to `INITIAL_READ_BYTES` of a range. The result is the bytes and the object's metadata.
+    fn first(&self, py: Python<'_>, read: ReadTuple) -> PyResult<Call> {
+        let read = OwnedRead::parse(read)?;
+        let run =
+            |core: Arc<ClientCore>| async move { core.read_first_chunk(&read.request()).await };
+        Ok(Call::new(
+            self.core(py)?,
+            Cleanup::None,
+            run,
+            |py, (buffer, result)| {
+                let bytes = PyBytes::new(py, buffer.get(..result.bytes()).unwrap_or_default());
+                Ok((bytes.unbind(), to_read_result_tuple(result)))
+            },
         ))
     }
 
-    /// Reads an object, or a range of it, into a new Python `bytes` object.
-    #[allow(clippy::too_many_arguments)] // As above.
-    fn get(
-        &self,
-        py: Python<'_>,
-        bucket: &str,
-        key: &str,
-        start: u64,
-        stop: Option<u64>,
-        if_match: Option<&str>,
-        version: Option<&str>,
-    ) -> PyResult<(Py<PyBytes>, ReadResultTuple)> {
-        let core = self.core(py)?;
-        let bucket = &bucket_with_version_selector(bucket, version);
-        let etag = if_match.map(parse_etag_argument).transpose()?;
-        let request = ReadRequest {
-            bucket,
-            key,
-            start,
-            stop,
-            etag,
+    /// The result is a new `bytes` object of `size` bytes: `first`, followed by the range `read`.
+    fn rest(&self, py: Python<'_>, read: ReadTuple, first: &[u8], size: usize) -> PyResult<Call> {
+        let read = OwnedRead::parse(read)?;
+        let first = first.to_vec();
+        let (bytes, memory) = PythonMemory::new_bytes(py, size)?;
+        let run = move |core: Arc<ClientCore>| async move {
+            let region = core.client.adopt(memory.zeroed().await);
+            writable_slice(&region, 0..first.len())?.copy_from_slice(&first);
+            core.read_exact_into(&read.request(), &region, first.len()..size)
+                .await?;
+            Ok(bytes)
         };
-        for attempt in READ_ATTEMPTS {
-            let (buffer, read_result) = core.wait(py, || core.read_first_chunk(&request))?;
-            let first_chunk = buffer.get(..read_result.bytes()).unwrap_or_default();
-            let end = stop.map_or(read_result.object.size, |stop| {
-                stop.min(read_result.object.size)
-            });
-            let total_len = usize::try_from(end.saturating_sub(start)).unwrap_or(usize::MAX);
-            if first_chunk.len() >= total_len {
-                return Ok((
-                    PyBytes::new(py, first_chunk).unbind(),
-                    to_read_result_tuple(read_result),
-                ));
-            }
-            let (bytes, memory) = PythonMemory::new_bytes(py, total_len)?;
-            let region = core.client.adopt(memory);
-            let to_exception = |error: Error| errors::to_exception(py, &error);
-            writable_slice(&region, 0..first_chunk.len())
-                .map_err(to_exception)?
-                .copy_from_slice(first_chunk);
-            let remainder_start = start + first_chunk.len() as u64;
-            let remainder_request = ReadRequest {
-                start: remainder_start,
-                stop: None,
-                etag: Some(read_result.object.etag),
-                ..request
-            };
-            let remainder_result = core.wait_for_result(py, || {
-                core.read_exact_into(&remainder_request, &region, first_chunk.len()..total_len)
-            });
-            // Dropping the region deregisters its memory from the RDMA device. That is slow, so
-            // release the GIL meanwhile.
-            py.detach(move || drop(region));
-            match remainder_result? {
-                Ok(_) => {
-                    return Ok((
-                        bytes,
-                        to_read_result_tuple(ReadResult {
-                            range: (start, end),
-                            ..read_result
-                        }),
-                    ));
-                }
-                Err(error) if request.should_restart(&error, attempt) => {}
-                Err(error) => return Err(to_exception(error)),
-            }
-        }
-        Err(errors::to_exception(py, &Error::Broken))
+        Ok(Call::new(self.core(py)?, Cleanup::None, run, |_, bytes| {
+            Ok(bytes)
+        }))
     }
 
-    /// Returns the first `INITIAL_READ_BYTES` of an object (all of it, if it is shorter), and the
-    /// object's metadata.
-    fn first(
-        &self,
-        py: Python<'_>,
-        bucket: &str,
-        key: &str,
-        version: Option<&str>,
-    ) -> PyResult<(Py<PyBytes>, ReadResultTuple)> {
-        let core = self.core(py)?;
-        let bucket = &bucket_with_version_selector(bucket, version);
-        let request = ReadRequest {
-            bucket,
-            key,
-            start: 0,
-            stop: None,
-            etag: None,
-        };
-        let (buffer, read_result) = core.wait(py, || core.read_first_chunk(&request))?;
-        let first_chunk = buffer.get(..read_result.bytes()).unwrap_or_default();
-        Ok((
-            PyBytes::new(py, first_chunk).unbind(),
-            to_read_result_tuple(read_result),
-        ))
-    }
-
-    /// Reads an object, or a range of it, into the start of `buffer`. Returns the number of bytes
-    /// read and the object's metadata.
-    #[allow(clippy::too_many_arguments)] // As above.
+    /// Reads into the start of `buffer`. The result is the object's metadata, with the range read.
     fn get_into(
         &self,
         py: Python<'_>,
-        bucket: &str,
-        key: &str,
+        read: ReadTuple,
         buffer: &Bound<'_, PyAny>,
-        start: u64,
-        stop: Option<u64>,
-        if_match: Option<&str>,
-        version: Option<&str>,
-    ) -> PyResult<(usize, ReadResultTuple)> {
+    ) -> PyResult<Call> {
         let core = self.core(py)?;
-        let bucket = &bucket_with_version_selector(bucket, version);
-        let request = ReadRequest {
-            bucket,
-            key,
-            start,
-            stop,
-            etag: if_match.map(parse_etag_argument).transpose()?,
-        };
+        let read = OwnedRead::parse(read)?;
         let destination = core.resolve_memory(py, Memory::from_writable_object(buffer)?)?;
-        match core.wait_or_disconnect(py, || core.read_into(&request, destination))? {
-            Ok((bytes_read, read_result)) => Ok((bytes_read, to_read_result_tuple(read_result))),
+        let run = |core: Arc<ClientCore>| async move {
+            Ok(core.read_into(&read.request(), destination).await)
+        };
+        let cleanup = Cleanup::StopWrites(Arc::default());
+        Ok(Call::new(core, cleanup, run, |py, result| match result {
+            Ok((_, read_result)) => Ok(to_read_result_tuple(read_result)),
             Err(Error::Refused(rejection)) if rejection.code == BUFFER_TOO_SMALL => Err(
                 errors::new_exception(py, BUFFER_TOO_SMALL, &rejection.message, None, false),
             ),
             Err(error) => Err(errors::to_exception(py, &error)),
-        }
+        }))
     }
 
-    /// Returns an object's metadata.
     fn head(
         &self,
         py: Python<'_>,
         bucket: &str,
-        key: &str,
+        key: String,
         version: Option<&str>,
-    ) -> PyResult<ReadResultTuple> {
-        let core = self.core(py)?;
-        let bucket = &bucket_with_version_selector(bucket, version);
-        let options = GetOptions::default();
-        let head_response = core.wait(py, || core.client.head_object(bucket, key, &options))?;
-        Ok(to_read_result_tuple(ReadResult {
-            object: head_response.object,
-            range: head_response.range,
-            transport_info: head_response.served,
+    ) -> PyResult<Call> {
+        let bucket = bucket_with_version_selector(bucket, version);
+        let run = |core: Arc<ClientCore>| async move {
+            core.client
+                .head_object(&bucket, &key, &GetOptions::default())
+                .await
+        };
+        Ok(Call::new(self.core(py)?, Cleanup::None, run, |_, head| {
+            Ok(to_object_tuple(head.object))
         }))
     }
 
     /// Deletes an object, or permanently deletes one version.
-    ///
-    /// Returns the id of the deleted version, or of the delete marker that this call created. Also
-    /// returns whether that id belongs to a delete marker.
     fn delete(
         &self,
         py: Python<'_>,
-        bucket: &str,
-        key: &str,
+        bucket: String,
+        key: String,
         if_match: Option<&str>,
-        version: Option<&str>,
-    ) -> PyResult<(Option<String>, bool)> {
-        let core = self.core(py)?;
+        version: Option<String>,
+    ) -> PyResult<Call> {
         let precondition = parse_if_match(if_match)?;
-        let delete_result = core.wait(py, || {
+        let run = |core: Arc<ClientCore>| async move {
             core.client
-                .delete_version(bucket, key, version, &precondition)
-        })?;
-        Ok((delete_result.version_id, delete_result.is_marker))
+                .delete_version(&bucket, &key, version.as_deref(), &precondition)
+                .await
+        };
+        Ok(Call::new(self.core(py)?, Cleanup::None, run, |py, _| {
+            Ok(py.None())
+        }))
     }
 
     /// Lists keys in order. `most` is the maximum number of keys. If `token` is given, it is the
@@ -458,6 +387,11 @@ impl NativeClient {
         core.wait(py, || core.client.transport())
     }
 
+    fn endpoints(&self, py: Python<'_>) -> PyResult<Vec<String>> {
+        let endpoints = self.core(py)?.client.endpoints();
+        Ok(endpoints.iter().map(Endpoint::to_string).collect())
+    }
+
     /// Returns statistics on how Python memory has been copied and registered for RDMA.
     fn counters(&self, py: Python<'_>) -> PyResult<Vec<(&'static str, u64)>> {
         Ok(self.core(py)?.counters().into())
@@ -481,6 +415,14 @@ impl NativeClient {
         // The runtime's threads exist only in the parent, so the child cannot shut the client down.
         std::mem::forget(core);
         inherited_fds
+    }
+
+    /// Returns a second reference that `close` does not affect, for a call of several steps.
+    fn retain(&self, py: Python<'_>) -> PyResult<Self> {
+        Ok(Self {
+            shared_core: Mutex::new(Some(self.core(py)?)),
+            creator_pid: self.creator_pid,
+        })
     }
 
     /// Rejects new calls, and closes the connection once the calls in flight have completed.
@@ -527,6 +469,46 @@ impl Drop for NativeClient {
     }
 }
 
+/// Bucket, key, start, stop, required ETag and version id.
+type ReadTuple = (
+    String,
+    String,
+    u64,
+    Option<u64>,
+    Option<String>,
+    Option<String>,
+);
+
+struct OwnedRead {
+    bucket: String,
+    key: String,
+    start: u64,
+    stop: Option<u64>,
+    etag: Option<ETag>,
+}
+
+impl OwnedRead {
+    fn parse((bucket, key, start, stop, if_match, version): ReadTuple) -> PyResult<Self> {
+        Ok(Self {
+            bucket: bucket_with_version_selector(&bucket, version.as_deref()),
+            key,
+            start,
+            stop,
+            etag: if_match.as_deref().map(parse_etag_argument).transpose()?,
+        })
+    }
+
+    fn request(&self) -> ReadRequest<'_> {
+        ReadRequest {
+            bucket: &self.bucket,
+            key: &self.key,
+            start: self.start,
+            stop: self.stop,
+            etag: self.etag,
+        }
+    }
+}
+
 /// If `version` is given, appends it to the bucket name as a suffix. The SDK's read methods have no
 /// separate argument for the version id, and expect it in this form.
 fn bucket_with_version_selector(bucket: &str, version: Option<&str>) -> String {
@@ -548,7 +530,7 @@ pub fn to_object_tuple(object: ObjectInfo) -> ObjectTuple {
     (object.size, etag, object.modified_ms, object.headers.0)
 }
 
-fn to_read_result_tuple(read_result: ReadResult) -> ReadResultTuple {
+pub fn to_read_result_tuple(read_result: ReadResult) -> ReadResultTuple {
     let ReadResult {
         object,
         range,
@@ -564,6 +546,21 @@ fn to_read_result_tuple(read_result: ReadResult) -> ReadResultTuple {
         transport_info.carrier,
         transport_info.fabric,
     )
+}
+
+pub fn to_stored_tuple((stored, version_id): (Stored, Option<String>)) -> StoredTuple {
+    let Stored { etag, served, .. } = stored;
+    (etag.to_string(), served.carrier, served.fabric, version_id)
+}
+
+pub fn parse_precondition(if_match: Option<&str>, only_if_absent: bool) -> PyResult<Precondition> {
+    match (if_match, only_if_absent) {
+        (_, false) => parse_if_match(if_match),
+        (None, true) => Ok(Precondition::Absent),
+        (Some(_), true) => Err(PyValueError::new_err(
+            "if_match and only_if_absent are mutually exclusive",
+        )),
+    }
 }
 
 pub fn parse_if_match(if_match: Option<&str>) -> PyResult<Precondition> {

@@ -7,16 +7,19 @@
 use crate::batches::ItemOutcome;
 use crate::calls::{ClientCore, ResolvedMemory};
 use crate::client::{NativeClient, ObjectTuple, to_object_tuple};
-use crate::errors;
+use crate::completion::{Call, Cleanup, MaybeReady};
 use crate::memory::{MappedRange, Memory, PythonMemory};
+use futures::StreamExt as _;
 use pyo3::prelude::{Bound, Py, PyAny, PyResult, Python, pyclass, pyfunction, pymethods};
 use pyo3::types::PyBytes;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use tenfour_client::native::{ObjectHandle, OpenOptions};
 
 /// Reads of up to this size from a memory-mapped object are copied while holding the GIL, because
 /// releasing the GIL would cost more than the copy.
 const COPY_UNDER_GIL_BYTES_MAX: u64 = 64 << 10;
+const READS_IN_FLIGHT_MAX: usize = 16;
 
 /// A handle to one opened version of an object. The handle keeps its client alive.
 #[pyclass(frozen, module = "tenfour._native")]
@@ -64,29 +67,41 @@ impl NativeHandle {
     }
 
     /// Reads a range into a new `bytes` object.
-    fn read(&self, py: Python<'_>, offset: u64, length: Option<u64>) -> PyResult<Py<PyBytes>> {
+    fn read(
+        &self,
+        py: Python<'_>,
+        offset: u64,
+        length: Option<u64>,
+    ) -> PyResult<MaybeReady<Py<PyBytes>>> {
         let core = self.core(py)?;
         let length = self.clamp_to_object_end(offset, length);
         if length <= COPY_UNDER_GIL_BYTES_MAX
             && let Some(view) = self.handle.try_view(offset..offset + length)
         {
             core.record_copy(view.len());
-            return Ok(PyBytes::new(py, &view).unbind());
+            return Ok(MaybeReady::Ready(PyBytes::new(py, &view).unbind()));
         }
         let (bytes, memory) = PythonMemory::new_bytes(py, length as usize)?;
-        // Bypass the cache of RDMA memory registrations. The cache would keep the returned `bytes`
-        // object alive after the caller has dropped it.
-        let region = core.client.adopt(memory);
-        let core = &*core;
-        core.wait(py, || async move {
-            core.read_handle_range(&self.handle, offset, &region, 0..region.bytes())
-                .await
-        })?;
-        Ok(bytes)
+        let handle = self.handle.clone();
+        let run = move |core: Arc<ClientCore>| async move {
+            // Bypass the cache of RDMA memory registrations. The cache would keep the returned `bytes`
+            // object alive after the caller has dropped it.
+            let region = core.client.adopt(memory.zeroed().await);
+            core.read_handle_range(&handle, offset, &region, 0..region.bytes())
+                .await?;
+            Ok(bytes)
+        };
+        let call = Call::new(core, Cleanup::None, run, |_, bytes| Ok(bytes));
+        Ok(MaybeReady::Pending(call))
     }
 
     /// Reads into the start of `buffer`, and returns the number of bytes read.
-    fn read_into(&self, py: Python<'_>, offset: u64, buffer: &Bound<'_, PyAny>) -> PyResult<usize> {
+    fn read_into(
+        &self,
+        py: Python<'_>,
+        offset: u64,
+        buffer: &Bound<'_, PyAny>,
+    ) -> PyResult<MaybeReady<usize>> {
         let core = self.core(py)?;
         let mut memory = Memory::from_writable_object(buffer)?;
         if let Memory::Host(memory) = &mut memory
@@ -95,18 +110,55 @@ impl NativeHandle {
             && let Some(bytes_read) = self.handle.try_read_at(offset, destination)
         {
             core.record_copy(bytes_read);
-            return Ok(bytes_read);
+            return Ok(MaybeReady::Ready(bytes_read));
         }
         let destination = core.resolve_memory(py, memory)?;
-        core.wait_or_disconnect(py, || async {
-            match destination {
-                ResolvedMemory::Host(memory) => {
-                    core.read_handle_into(&self.handle, offset, memory).await
+        let handle = self.handle.clone();
+        let run = move |core: Arc<ClientCore>| async move {
+            core.read_handle_into(&handle, offset, destination).await
+        };
+        let cleanup = Cleanup::StopWrites(Arc::default());
+        let call = Call::new(core, cleanup, run, |_, count| Ok(count));
+        Ok(MaybeReady::Pending(call))
+    }
+
+    /// Like `read_into`, for many ranges. After an error, the reads in flight still run to their end,
+    /// so that nothing writes to the buffers later.
+    fn read_each_into(
+        &self,
+        py: Python<'_>,
+        items: Vec<(u64, Bound<'_, PyAny>)>,
+    ) -> PyResult<Call> {
+        let core = self.core(py)?;
+        let mut reads = Vec::new();
+        for (offset, buffer) in items {
+            reads.push((
+                offset,
+                core.resolve_memory(py, Memory::from_writable_object(&buffer)?)?,
+            ));
+        }
+        let handle = self.handle.clone();
+        let should_stop = Arc::<AtomicBool>::default();
+        let cleanup = Cleanup::StopWrites(should_stop.clone());
+        let run = |core: Arc<ClientCore>| async move {
+            let core = &core;
+            let handle = &handle;
+            let should_stop = &should_stop;
+            let read = |(offset, destination): (u64, ResolvedMemory)| async move {
+                if should_stop.load(Ordering::Relaxed) {
+                    return Ok(0);
                 }
-                ResolvedMemory::Device(region) => self.handle.read_to_device(offset, &region).await,
-            }
-        })?
-        .map_err(|error| errors::to_exception(py, &error))
+                let result = core.read_handle_into(handle, offset, destination).await;
+                result.inspect_err(|_| should_stop.store(true, Ordering::Relaxed))
+            };
+            let results: Vec<_> = futures::stream::iter(reads)
+                .map(read)
+                .buffered(READS_IN_FLIGHT_MAX)
+                .collect()
+                .await;
+            results.into_iter().collect::<Result<Vec<usize>, _>>()
+        };
+        Ok(Call::new(core, cleanup, run, |_, counts| Ok(counts)))
     }
 
     /// Returns a range of the object without copying it, or `None` if the object is not mapped into

@@ -10,6 +10,7 @@
 //! - `client`: the class that Python sees.
 //! - `calls`: transfers of object data.
 //! - `waiting`: blocking until a call completes.
+//! - `completion`: data calls, and their completion through a file descriptor.
 //! - `batches`: multi-object calls.
 //! - `handles`: file-like reads.
 //! - `append`: appends and waiting reads.
@@ -24,15 +25,19 @@ mod append;
 mod batches;
 mod calls;
 mod client;
+mod completion;
 mod errors;
 mod handles;
 mod memory;
 mod parts;
 mod registrations;
+mod uploads;
 mod waiting;
 
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::{PyResult, pyfunction, pymodule};
+use std::collections::BTreeMap;
+use tenfour_client::aws_profile::AwsSettings;
 use tenfour_rdma::Provider;
 use tenfour_types::TimeScale;
 
@@ -62,19 +67,53 @@ fn transports() -> Vec<(String, Option<String>)> {
         .into()
 }
 
+/// Returns the settings of the environment and an AWS profile, named like the arguments of `Client`.
+#[pyfunction]
+fn aws_settings(
+    profile: Option<&str>,
+    needs_keys: bool,
+) -> PyResult<BTreeMap<&'static str, Option<String>>> {
+    let settings = AwsSettings::load(profile, |name| std::env::var(name).ok());
+    let settings = settings.map_err(|error| PyValueError::new_err(error.to_string()))?;
+    let mut values = BTreeMap::new();
+    if needs_keys {
+        let keys = settings
+            .credentials()
+            .map_err(|error| PyValueError::new_err(error.to_string()))?;
+        values.insert("access_key", Some(keys.access_key.clone()));
+        values.insert("secret_key", Some(keys.secret_key.clone()));
+        values.insert("session_token", keys.session_token.clone());
+    }
+    values.insert("http", settings.endpoint_url);
+    values.insert("region", settings.region);
+    values.insert(
+        "ca_bundle",
+        settings
+            .ca_bundle_path
+            .map(|path| path.display().to_string()),
+    );
+    Ok(values)
+}
+
 /// The `tenfour._native` extension module.
 #[pymodule]
 mod _native {
     #[pymodule_export]
     use super::append::{NativeAppender, append_object, open_appender, read_beyond};
     #[pymodule_export]
-    use super::batches::{get_many, get_many_into, put_many};
+    use super::batches::{
+        delete_many, exists_many, get_each_into, get_many, get_many_into, put_many,
+    };
     #[pymodule_export]
     use super::client::NativeClient;
     #[pymodule_export]
+    use super::completion::{Call, CompletionQueue};
+    #[pymodule_export]
     use super::handles::{NativeHandle, open_many, open_object, open_prefix};
+    #[pymodule_export]
+    use super::uploads::NativeUpload;
     #[pymodule_export]
     use super::waiting::Cancellation;
     #[pymodule_export]
-    use super::{set_timeout_scale, transports};
+    use super::{aws_settings, set_timeout_scale, transports};
 }

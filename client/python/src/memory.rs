@@ -148,9 +148,9 @@ impl PythonMemory {
             .then(|| unsafe { std::slice::from_raw_parts_mut(self.start.as_ptr(), self.bytes) })
     }
 
-    /// Creates a zeroed `bytes` object, and returns it with its memory. The object must not be
+    /// Creates a `bytes` object, and returns it with its memory. The object must not be
     /// exposed to Python code before it is filled.
-    pub fn new_bytes(py: Python<'_>, size: usize) -> PyResult<(Py<PyBytes>, Self)> {
+    pub fn new_bytes(py: Python<'_>, size: usize) -> PyResult<(Py<PyBytes>, UninitMemory)> {
         let python_size = ffi::Py_ssize_t::try_from(size)
             .map_err(|_| PyMemoryError::new_err(format!("failed to allocate {size} bytes")))?;
         // SAFETY: returns a new `bytes` object, or NULL with an exception set.
@@ -169,12 +169,10 @@ impl PythonMemory {
             is_writable: true,
             _owner: AnyThreadPyRef(Some(object.clone().unbind())),
         };
-        py.detach(|| {
-            memory.advise_huge_pages();
-            // SAFETY: the object has `size` bytes at this address, and is not shared yet.
-            unsafe { memory.start().as_ptr().write_bytes(0, size) }
-        });
-        Ok((object.cast_into::<PyBytes>()?.unbind(), memory))
+        Ok((
+            object.cast_into::<PyBytes>()?.unbind(),
+            UninitMemory(memory),
+        ))
     }
 
     /// Asks for huge pages, as NumPy does. Faulting in small pages costs more than the transfer.
@@ -195,12 +193,42 @@ impl PythonMemory {
     }
 }
 
+tokio::task_local! {
+    static IS_RELEASE_DEFERRED: ();
+}
+
+/// Leaves the objects that `future` drops to the Python thread that collects its result.
+pub fn with_deferred_release<F: Future>(future: F) -> impl Future<Output = F::Output> {
+    IS_RELEASE_DEFERRED.scope((), future)
+}
+
+/// The memory of a new `bytes` object.
+pub struct UninitMemory(PythonMemory);
+
+impl UninitMemory {
+    pub async fn zeroed(self) -> PythonMemory {
+        const STEP_BYTES: usize = 8 << 20;
+        let memory = self.0;
+        memory.advise_huge_pages();
+        for offset in (0..memory.bytes).step_by(STEP_BYTES) {
+            if offset > 0 {
+                tokio::task::yield_now().await;
+            }
+            let length = STEP_BYTES.min(memory.bytes - offset);
+            // SAFETY: the range lies within the object, which is not shared yet.
+            unsafe { memory.start.as_ptr().add(offset).write_bytes(0, length) }
+        }
+        memory
+    }
+}
+
 impl Drop for AnyThreadPyRef {
     fn drop(&mut self) {
         // SAFETY: only checks whether this thread has a Python thread state.
         let is_non_python_thread = unsafe { ffi::PyGILState_GetThisThreadState() }.is_null();
         if let Ok(runtime) = Handle::try_current()
             && is_non_python_thread
+            && IS_RELEASE_DEFERRED.try_with(|()| ()).is_err()
             && let Some(owner) = self.0.take()
         {
             // Acquiring the GIL (`try_attach`) fails only if the interpreter has exited, and then

@@ -12,7 +12,7 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use std::sync::OnceLock;
 use std::time::Duration;
 use tenfour_client::native::{
-    Client, CompleteOptions, DeviceRegion, Error, Frozen, NamedPart, PutOptions, Stored,
+    Client, CompleteOptions, Error, Headers, NamedPart, PutMode, PutOptions, Source, Stored,
 };
 use tenfour_types::Scaled as _;
 use tenfour_types::limits::PARTS_MAX;
@@ -25,45 +25,26 @@ const PARALLEL_PARTS: usize = 4;
 /// Delay between attempts to abort.
 const ABORT_RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// The data to store, in host or GPU memory.
-pub enum Body {
-    Host(Frozen),
-    Device(DeviceRegion),
-}
-
-impl Body {
-    pub fn len(&self) -> usize {
-        match self {
-            Self::Host(bytes) => bytes.len(),
-            Self::Device(region) => region.len(),
-        }
-    }
-
-    /// Stores the body with a single PUT.
-    pub async fn store(
-        &self,
-        client: &Client,
-        (bucket, key): (&str, &str),
-        options: &PutOptions,
-    ) -> Result<(Stored, Option<String>), Error> {
-        match self {
-            Self::Host(bytes) => client.put_version(bucket, key, bytes, options).await,
-            Self::Device(region) => client.put_from_device(bucket, key, region, options).await,
-        }
-    }
-}
-
-/// A multipart upload. It is created on the server only when `store` is called.
-pub struct Upload<'a> {
-    client: &'a Client,
-    bucket: &'a str,
-    key: &'a str,
+/// The destination of a PUT, and its multipart upload if it needs one.
+pub struct Upload {
+    client: Client,
+    bucket: String,
+    key: String,
     /// Set once the upload has been created.
     upload_id: OnceLock<String>,
 }
 
-impl<'a> Upload<'a> {
-    pub fn new(client: &'a Client, bucket: &'a str, key: &'a str) -> Self {
+/// Neither creating the upload nor uploading a part changes the object. Even if the outcome of such a
+/// request is unknown, the object has definitely not been stored.
+fn as_not_applied(error: Error) -> Error {
+    match error {
+        Error::OutcomeUnknown => Error::Broken,
+        error => error,
+    }
+}
+
+impl Upload {
+    pub fn new(client: Client, bucket: String, key: String) -> Self {
         Self {
             client,
             bucket,
@@ -72,11 +53,11 @@ impl<'a> Upload<'a> {
         }
     }
 
-    /// Stores an object in parts of `part_bytes`, or in larger parts if there would otherwise be
-    /// more than `PARTS_MAX`.
+    /// Stores an object, in parts if it is larger than `part_bytes`. The parts are larger if there
+    /// would otherwise be more than `PARTS_MAX`. Also returns the version id, if any.
     pub async fn store(
         &self,
-        body: &Body,
+        source: &Source,
         options: &PutOptions,
         part_bytes: usize,
     ) -> Result<(Stored, Option<String>), Error> {
@@ -85,103 +66,117 @@ impl<'a> Upload<'a> {
             bucket,
             key,
             ..
-        } = *self;
-        let upload_parts_future = self.create_and_upload_parts(
-            body,
-            options,
-            part_bytes.max(body.len().div_ceil(PARTS_MAX as usize)),
-        );
-        let uploaded_parts = upload_parts_future.await.map_err(|error| match error {
-            // Neither creating the upload nor uploading a part changes the object. Even if the
-            // outcome of such a request is unknown, the object has definitely not been stored.
-            Error::OutcomeUnknown => Error::Broken,
-            error => error,
-        })?;
-        let complete_options = CompleteOptions {
-            precondition: options.precondition.clone(),
-            size: Some(body.len() as u64),
-            ..CompleteOptions::default()
+        } = self;
+        let size = match source {
+            Source::Host(body) if body.len() > part_bytes => body.len(),
+            Source::Device(region) if region.len() > part_bytes => region.len(),
+            Source::Host(body) => return client.put_version(bucket, key, body, options).await,
+            Source::Device(region) => {
+                return client.put_from_device(bucket, key, region, options).await;
+            }
         };
-        let upload_id = self.upload_id.get().ok_or(Error::Broken)?;
-        let (completed_object, version_id) = client
-            .complete_version(bucket, key, upload_id, &uploaded_parts, &complete_options)
-            .await?;
-        let checksums = completed_object.checksum.into_iter().collect();
-        Ok((
-            Stored {
-                etag: completed_object.etag,
-                checksums,
-                served: completed_object.served,
-            },
-            version_id,
-        ))
+        let part_bytes = part_bytes.max(size.div_ceil(PARTS_MAX as usize));
+        let put_part = |(number, start): (u32, usize)| async move {
+            let range = start..size.min(start + part_bytes);
+            let part = match source {
+                Source::Host(body) => body.slice(range).map(Source::Host),
+                Source::Device(region) => region.slice(range).map(Source::Device),
+            };
+            // The ETag of an object in parts is no MD5 of its data anyway.
+            self.put_part(number, &part.ok_or(Error::Broken)?, options.mode, true)
+                .await
+        };
+        let store_parts = async {
+            self.create(&options.headers).await?;
+            let parts: Vec<NamedPart> =
+                futures::stream::iter((1..).zip((0..size).step_by(part_bytes)))
+                    .map(put_part)
+                    .buffered(PARALLEL_PARTS)
+                    .try_collect()
+                    .await?;
+            let options = CompleteOptions {
+                precondition: options.precondition.clone(),
+                size: Some(size as u64),
+                ..CompleteOptions::default()
+            };
+            self.complete(&parts, &options).await
+        };
+        let result = Box::pin(store_parts).await;
+        if result.is_err() {
+            // If the abort fails too, the original error is the more useful one.
+            drop(self.abort().await);
+        }
+        result
     }
 
-    async fn create_and_upload_parts(
+    pub async fn create(&self, headers: &Headers) -> Result<(), Error> {
+        let result = self
+            .client
+            .create_upload(&self.bucket, &self.key, headers, None)
+            .await;
+        let upload_id = result.map_err(as_not_applied)?;
+        self.upload_id.get_or_init(|| upload_id);
+        Ok(())
+    }
+
+    pub async fn put_part(
         &self,
-        body: &Body,
-        options: &PutOptions,
-        part_bytes: usize,
-    ) -> Result<Vec<NamedPart>, Error> {
+        number: u32,
+        source: &Source,
+        mode: PutMode,
+        wants_fast_etag: bool,
+    ) -> Result<NamedPart, Error> {
         let Self {
             client,
             bucket,
             key,
             ..
-        } = *self;
-        let new_upload_id = client
-            .create_upload(bucket, key, &options.headers, None)
-            .await?;
-        let upload_id = self.upload_id.get_or_init(|| new_upload_id);
-        let part_options = PutOptions {
-            mode: options.mode,
+        } = self;
+        let client = if wants_fast_etag {
+            &client.with_fast_etags()
+        } else {
+            client
+        };
+        let id = self.upload_id.get().ok_or(Error::Broken)?;
+        let options = &PutOptions {
+            mode,
             ..PutOptions::default()
         };
-        // The ETag of an object in parts is no MD5 of its data anyway.
-        let client = &client.with_fast_etags();
-        let part_options = &part_options;
-        let upload_part = |(part_number, start): (u32, usize)| async move {
-            let range = start..body.len().min(start + part_bytes);
-            let stored_part = match body {
-                Body::Host(bytes) => {
-                    let part_data = bytes.slice(range).ok_or(Error::Broken)?;
-                    client
-                        .upload_part(
-                            bucket,
-                            key,
-                            upload_id,
-                            part_number,
-                            &part_data,
-                            part_options,
-                        )
-                        .await?
-                }
-                Body::Device(region) => {
-                    let part_region = region.slice(range).ok_or(Error::Broken)?;
-                    client
-                        .upload_part_from_device(
-                            bucket,
-                            key,
-                            upload_id,
-                            part_number,
-                            &part_region,
-                            part_options,
-                        )
-                        .await?
-                }
-            };
-            Ok(NamedPart {
-                number: part_number,
-                etag: stored_part.etag,
-                checksum: None,
-            })
+        let result = match source {
+            Source::Host(body) => {
+                client
+                    .upload_part(bucket, key, id, number, body, options)
+                    .await
+            }
+            Source::Device(region) => {
+                client
+                    .upload_part_from_device(bucket, key, id, number, region, options)
+                    .await
+            }
         };
-        let numbered_offsets = (1..).zip((0..body.len()).step_by(part_bytes));
-        futures::stream::iter(numbered_offsets)
-            .map(upload_part)
-            .buffered(PARALLEL_PARTS)
-            .try_collect()
-            .await
+        Ok(NamedPart {
+            number,
+            etag: result.map_err(as_not_applied)?.etag,
+            checksum: None,
+        })
+    }
+
+    pub async fn complete(
+        &self,
+        parts: &[NamedPart],
+        options: &CompleteOptions,
+    ) -> Result<(Stored, Option<String>), Error> {
+        let id = self.upload_id.get().ok_or(Error::Broken)?;
+        let (completed, version_id) = self
+            .client
+            .complete_version(&self.bucket, &self.key, id, parts, options)
+            .await?;
+        let stored = Stored {
+            etag: completed.etag,
+            checksums: completed.checksum.into_iter().collect(),
+            served: completed.served,
+        };
+        Ok((stored, version_id))
     }
 
     /// Aborts the upload, if it was created, to free its parts.
@@ -192,7 +187,7 @@ impl<'a> Upload<'a> {
         let abort_with_retries = async {
             while let Err(error) = self
                 .client
-                .abort_upload(self.bucket, self.key, upload_id)
+                .abort_upload(&self.bucket, &self.key, upload_id)
                 .await
             {
                 if !error.is_retryable() {

@@ -13,7 +13,6 @@ use pyo3::exceptions::PyInterruptedError;
 use pyo3::prelude::{Bound, Py, PyAny, PyAnyMethods as _, PyResult, Python, pyclass, pymethods};
 use std::cell::RefCell;
 use std::future::pending;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tenfour_client::native::{Client, Error};
@@ -36,7 +35,7 @@ thread_local! {
 /// A token with which one thread interrupts a call that another thread is blocked on.
 #[pyclass(frozen, module = "tenfour._native")]
 #[derive(Default)]
-pub struct Cancellation(Arc<Notify>);
+pub struct Cancellation(pub Arc<Notify>);
 
 #[pymethods]
 impl Cancellation {
@@ -65,24 +64,14 @@ impl Cancellation {
 /// Runs the future that `call` returns on this thread, with the GIL released. Returns early if it
 /// is cancelled, or if a Python signal handler raises an exception. Signal handlers run outside the
 /// Tokio runtime's `block_on`, so they may make SDK calls of their own.
-pub fn block_on_interruptibly<T: Send, C: Future<Output = Result<T, Error>>>(
-    py: Python<'_>,
-    runtime_handle: &Handle,
-    call: impl FnOnce() -> C + Send,
-) -> PyResult<Result<T, Error>> {
-    block_on_with_cleanup(py, runtime_handle, call, |_| {})
-}
-
-/// Like `block_on_interruptibly`, but passes the future of an interrupted call to `clean_up`.
 #[allow(
     clippy::redundant_closure_for_method_calls,
     reason = "passing the method directly does not compile: it is not generic over all lifetimes"
 )]
-pub fn block_on_with_cleanup<T: Send, C: Future<Output = Result<T, Error>>>(
+pub fn block_on_interruptibly<T: Send, C: Future<Output = Result<T, Error>>>(
     py: Python<'_>,
     runtime_handle: &Handle,
     call: impl FnOnce() -> C + Send,
-    clean_up: impl FnOnce(Pin<Box<C>>) + Send,
 ) -> PyResult<Result<T, Error>> {
     let cancel_signal = CANCEL_SIGNAL.with_borrow(Option::clone);
     py.detach(|| {
@@ -109,7 +98,6 @@ pub fn block_on_with_cleanup<T: Send, C: Future<Output = Result<T, Error>>>(
                 break exception;
             }
         };
-        clean_up(call_future);
         Err(interruption)
     })
 }
@@ -127,7 +115,7 @@ impl PendingShutdown {
     /// done.
     pub fn run(self) {
         self.registrations.clear();
-        disconnect(self.runtime.handle(), &self.client);
+        self.runtime.block_on(disconnect(&self.client));
         drop(self.client);
         self.runtime.shutdown_timeout(SHUTDOWN_STEP_TIMEOUT);
         // Acquire the GIL once, so that the Python objects dropped above are released now instead
@@ -138,9 +126,8 @@ impl PendingShutdown {
 
 /// Closes the connection, and waits up to `SHUTDOWN_STEP_TIMEOUT` for it to stop accessing Python
 /// buffers.
-pub fn disconnect(runtime_handle: &Handle, client: &Client) {
-    let result = runtime_handle
-        .block_on(async { timeout(SHUTDOWN_STEP_TIMEOUT, client.disconnect()).await });
+pub async fn disconnect(client: &Client) {
+    let result = timeout(SHUTDOWN_STEP_TIMEOUT, client.disconnect()).await;
     // A timeout can be ignored, because the buffers stay pinned until the connection releases them.
     drop(result);
 }

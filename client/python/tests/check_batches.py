@@ -384,8 +384,9 @@ def get_object_reads_a_log_that_is_appended_to_between_requests(world):
     client.put_object(BUCKET, "busy", DATA[:100_000])
     stale_info = client.head_object(BUCKET, "busy")
     client.append_object(BUCKET, "busy", 100_000, DATA[100_000:1_500_000])
-    with mock.patch.object(client, "_native", wraps=client._native) as native, mock.patch.object(client, "head_object", return_value=stale_info):
-        native.get.side_effect = tenfour.PreconditionFailed("the ETag changed")
+    with mock.patch.object(client, "_native", wraps=client._native) as native, mock.patch.object(client, "_head", return_value=stale_info):
+        native.retain.return_value = native
+        native.rest.side_effect = tenfour.PreconditionFailed("the ETag changed")
         assert client.get_object(BUCKET, "busy") == DATA[:1_500_000]
         assert client.get_object(BUCKET, "busy", start=5, stop=90_000) == DATA[5:90_000]
 
@@ -524,12 +525,14 @@ if __name__ == "__main__":
     parser.add_argument("--only", default="")
     arguments = parser.parse_args()
     harness.package(arguments.native)
+    import check_files  # noqa: F401 - registers its checks
+    import check_kv_cache  # noqa: F401 - registers its checks
     import tenfour
     import tenfour.safetensors
     from tenfour.fs import TenfourFileSystem
 
     fsspec.register_implementation("tenfour", TenfourFileSystem, clobber=True)
-    cluster = harness.Cluster(arguments.tenfour)
+    cluster = harness.Cluster(arguments.tenfour, gateways=2)
     try:
         failed = harness.run(arguments.only, World(cluster))
     finally:

@@ -609,7 +609,7 @@ def objects_are_files(world):
     assert files.cat_file("files/top", start=-2) == b"op" and files.cat_file("files/top", start=3) == b""
     files.copy("files/deep/large", "files/copy")
     assert files.cat("files/copy") == data
-    with mock.patch.object(files, "_read", side_effect=OSError("it was replaced while it was read")):
+    with mock.patch.object(tenfour.ObjectReader, "read", side_effect=OSError("it was replaced while it was read")):
         raises(OSError, files.cp_file, "files/top", "files/copy")
     assert files.cat("files/copy") == data, "a copy that breaks off replaces nothing"
     raises(FileNotFoundError, files.cat_file, "files/missing")

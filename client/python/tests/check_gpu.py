@@ -172,7 +172,7 @@ class World:
 
 
 @check
-def handles_read_into_gpu_arrays_and_batches_reject_them(world):
+def handles_and_batches_take_gpu_arrays(world):
     data = random.Random(41).randbytes(5 << 20)
     for client in world.clients.values():
         client.put_object(BUCKET, "open", data)
@@ -181,7 +181,16 @@ def handles_read_into_gpu_arrays_and_batches_reject_them(world):
                 array = Array(world.gpu, bytes(size))
                 assert handle.read_into(16, array) == size and array.content() == data[16 : 16 + size]
         raises(BufferError, client.get_many_into, BUCKET, ["open"], array)
-        raises(BufferError, client.put_many, BUCKET, {"open": array})
+        stored = client.put_many(BUCKET, {"each/gpu": array, "each/host": b"host"})
+        assert [result.etag for result in stored] == [client.head_object(BUCKET, key).etag for key in ("each/gpu", "each/host")]
+        on_gpu = Array(world.gpu, bytes(100_000))
+        on_host = bytearray(4)
+        items = [("each/gpu", on_gpu, 16, 100_016), ("each/host", on_host), ("open", Array(world.gpu, bytes(16)))]
+        assert type(client.get_each_into(BUCKET, items, return_exceptions=True)[2]) is tenfour.BufferTooSmall
+        assert on_gpu.content() == data[32:100_032] and on_host == b"host"
+        with client.open(BUCKET, "open") as handle:
+            assert handle.read_each_into([(0, on_gpu), (1, on_host)]) == [100_000, 4]
+        assert on_gpu.content() == data[:100_000] and on_host == data[1:5]
 
 
 @check

@@ -1,11 +1,15 @@
-"""Checks `tenfour.torch` against a gateway: `check_sdks.py` runs it, with the keys in the environment.
+"""Checks `tenfour.torch` against a gateway: `check_sdks.py` runs it, with the keys and AWS_ENDPOINT_URL in the environment. CI runs `quick_*`.
 
     python3 client/python/tests/check_torch.py tcp:127.0.0.1:9100
 """
 
+import contextlib
+import io
+import json
 import logging
 import os
 import random
+import re
 import sys
 import tempfile
 import warnings
@@ -20,6 +24,7 @@ import tenfour.torch
 import torch
 import torch.distributed.checkpoint as checkpoint
 from harness import check
+from simulated_cuda import simulated_cuda
 from torch import distributed, multiprocessing
 from torch.distributed.checkpoint._extension import ZStandard
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
@@ -283,9 +288,11 @@ def load(client, key, state, **options):
     return state
 
 
+@contextlib.contextmanager
 def small_limits():
     """Makes small tensors take the paths of large ones."""
-    return mock.patch.multiple(tenfour._checkpoint, LARGE_BYTES_MIN=8 << 10, SHARED_BYTES_MAX=5000, STAGING_BYTES_MAX=100_000)
+    with mock.patch.multiple(tenfour._checkpoint, LARGE_BYTES_MIN=8 << 10, SHARED_BYTES_MAX=5000), mock.patch("tenfour._transfers.STAGING_BYTES_MAX", 100_000):
+        yield
 
 
 class StagingSavePlanner(checkpoint.DefaultSavePlanner):
@@ -409,7 +416,7 @@ def the_latest_save_wins(client, address):
         assert len(objects_under(client, "latest")) == 3
     checkpoint.async_save({"step": 4}, storage_writer=tenfour.torch.CheckpointWriter(client, BUCKET, "latest")).result()
 
-    def put_data_only(bucket, key, data):
+    def put_data_only(bucket, key, data, **_):
         if key.endswith(".metadata"):
             raise tenfour.Unreachable("the gateway is down")
         return tenfour.Client.put_object(client, bucket, key, data)
@@ -432,7 +439,7 @@ class Forgetful:
     def get_object(self, *arguments):
         return self.client.get_object(*arguments)
 
-    def put_object(self, bucket, key, data):
+    def put_object(self, bucket, key, data, **_):
         self.change("put", self.client.put_object, bucket, key, data)
 
     def delete_object(self, bucket, key):
@@ -454,6 +461,88 @@ def a_save_goes_on_where_outcomes_are_unknown(client, address):
         checkpoint.load(loaded, storage_reader=tenfour.torch.CheckpointReader(client, BUCKET, "forgetful"))
         assert all(torch.equal(one, other) for one, other in zip(flat(saved)[:-1], flat(loaded)[:-1]))
     assert any(what == "delete" for what, _ in forgetful.made)
+
+
+def only_archive(client, key):
+    (content,) = (content for path, content in objects_under(client, key).items() if path.endswith(".distcp"))
+    return torch.load(io.BytesIO(content))
+
+
+@check
+def quick_large_checkpoints_are_sent_in_place(client, address):
+    # A view into a larger storage, whose last in-place part would be too small on its own.
+    tensor = torch.rand(18, 1 << 18)[1:]
+    with (
+        mock.patch.multiple("tenfour._tensor_upload", HOST_IN_PLACE_BYTES_MIN=10 << 20, PART_BYTES=5 << 20),
+        mock.patch("tenfour._tensor_upload.to_buffer", side_effect=lambda part: part) as parts,
+    ):
+        save(client, "large", {"w": tensor})
+    assert [call.args[0].data_ptr() for call in parts.call_args_list[1:-1]] == [tensor[5].data_ptr(), tensor[10].data_ptr()]
+    assert tensor.untyped_storage().resizable()
+    assert torch.equal(only_archive(client, "large"), tensor)
+    assert torch.equal(load(client, "large", blank({"w": tensor}))["w"], tensor)
+
+
+def upload_model(client):
+    """Stores a model with one tensor in each file."""
+    tensors = {f"model.layers.0.{name}.weight": torch.randn(64, 48).bfloat16() for name in ("mlp.up_proj", "mlp.down_proj", "norm")}
+    client.create_bucket("models")
+    for name, tensor in tensors.items():
+        header = json.dumps({name: {"dtype": "BF16", "shape": tensor.shape, "data_offsets": [0, tensor.nbytes]}}).encode()
+        with tenfour.ObjectWriter(client, "models", f"llama/{name}.safetensors") as file:
+            file.writelines([len(header).to_bytes(8, "little"), header, tensor])
+    client.put_object("models", "llama/model.safetensors.index.json", json.dumps({"weight_map": {name: f"{name}.safetensors" for name in tensors}}).encode())
+    return tensors
+
+
+@check
+def quick_checkpoints_and_models_hand_over_device_memory(client, address):
+    weights = upload_model(client)
+    with simulated_cuda() as copies_to_host, connected(address) as client:
+        for rows in 11, 1:
+            expected = torch.rand(rows, 1 << 18)
+            saved = {"w": torch.empty(expected.shape, device="cuda").copy_(expected)}
+            loaded = {"w": torch.empty(expected.shape, device="cuda")}
+            copies_to_host.clear()
+            save(client, "device", saved)
+            with mock.patch.object(torch.Tensor, "copy_", side_effect=AssertionError("not in place")):
+                load(client, "device", loaded)
+            assert not copies_to_host
+            assert torch.equal(loaded["w"].cpu(), expected) and torch.equal(only_archive(client, "device"), expected)
+        with mock.patch.object(torch.Tensor, "new_empty", side_effect=torch.cuda.OutOfMemoryError):
+            save(client, "device-full", saved)
+        assert torch.equal(only_archive(client, "device-full"), expected)
+
+        slices = dict(zip(weights, [slice(8, 16), (..., slice(8, 16)), ...]))
+        with tenfour.safetensors.open_model(client, "models", "llama", "pt", "cuda") as model:
+            for name, tensor in model.get_tensors(slices=slices).items():
+                assert tensor.is_cuda and torch.equal(tensor.cpu(), weights[name][slices[name]])
+
+
+@check
+def quick_torch_save_reports_a_failed_upload(client, address):
+    def save_file():
+        with tenfour.ObjectWriter(client, "no-such-bucket", "model.pt", part_bytes=5 << 20) as file:
+            torch.save(torch.zeros(2 << 20), file)
+
+    harness.raises(tenfour.NotFound, save_file)
+
+
+@check
+def quick_guides_run_as_written(client, address):
+    def run(guide):
+        text = (harness.SOURCES.parents[3] / "docs/guides" / guide).read_text()
+        variables = {}
+        exec("".join(re.findall(r"```python\n(.*?)```", text, re.DOTALL)), variables)
+        variables["client"].close()
+        return variables
+
+    run("checkpoints.md")
+    weights = upload_model(client)
+    variables = run("model-loading.md")
+    assert_same(variables["weights"], weights)
+    up, down, norm = weights.values()
+    assert_same(variables["shards"], dict(zip(weights, [up[32:], down[:, 24:], norm])))
 
 
 def rank_saves(rank, ranks, folder, address):

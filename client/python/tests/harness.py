@@ -3,7 +3,9 @@
 The package is put together in a temporary folder from its sources and the compiled half, so that nothing needs to be installed.
 """
 
+import contextlib
 import os
+import random
 import re
 import shutil
 import signal
@@ -28,6 +30,10 @@ def check(function):
 
 def package(native):
     """Makes `import tenfour` find the sources with this compiled half; without one, whatever is installed."""
+    # A client without an address must not find the developer's own cluster.
+    for name in ("AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3", "AWS_PROFILE"):
+        os.environ.pop(name, None)
+    os.environ.update(AWS_CONFIG_FILE=os.devnull, AWS_SHARED_CREDENTIALS_FILE=os.devnull, AWS_EC2_METADATA_DISABLED="true")
     if native is None:
         return
     folder = Path(tempfile.mkdtemp(prefix="tenfour-package-"))
@@ -98,11 +104,13 @@ def cuda_driver():
 class Cluster:
     """`tenfour up`, until it is stopped."""
 
-    def __init__(self, program, rdma=None, more=(), nodes=3):
+    def __init__(self, program, rdma=None, more=(), nodes=3, gateways=1):
+        self.program = program
+        s3_port = free_port() if gateways == 1 else free_ports(2 * gateways)
         self.folder = Path(tempfile.mkdtemp(prefix="tenfour-cluster-"))
-        self.address = rdma or f"127.0.0.1:{free_port()}"
+        self.address = rdma or f"127.0.0.1:{free_port() if gateways == 1 else s3_port + gateways}"
         command = [program, "up", "--end-with-stdin", "--segment", "8MiB", "--data", self.folder / "data"]
-        command += ["--s3", f"127.0.0.1:{free_port()}", "--rdma", self.address, "--nodes", str(nodes), *more]
+        command += ["--s3", f"127.0.0.1:{s3_port}", "--gateways", str(gateways), "--rdma", self.address, "--nodes", str(nodes), *more]
         self.log = open(self.folder / "up.log", "w+")
         self.process = subprocess.Popen(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=self.log, text=True
@@ -142,14 +150,14 @@ class Cluster:
         return s3
 
     def gateway(self):
-        """The process that serves."""
+        """The process of the first gateway."""
         for entry in Path("/proc").iterdir():
             if entry.name.isdecimal():
                 try:
                     words = (entry / "cmdline").read_text().split("\0")
                 except OSError:
                     continue
-                if words[1:2] == ["gateway"] and any(word.startswith(str(self.folder)) for word in words):
+                if words[1:2] == ["gateway"] and any(word.startswith(str(self.folder)) and "gateway-1" in word for word in words):
                     return int(entry.name)
         raise RuntimeError("no gateway process")
 
@@ -173,6 +181,16 @@ class Stopped:
 
     def __exit__(self, *_):
         os.kill(self.pid, signal.SIGCONT)
+
+
+def free_ports(count):
+    """The first of consecutive free ports, below the range that outgoing connections use."""
+    for first in random.sample(range(5000, 8000), 100):
+        with contextlib.suppress(OSError):
+            for port in range(first, first + count):
+                socket.create_server(("127.0.0.1", port)).close()
+            return first
+    raise RuntimeError("no free ports")
 
 
 def free_port():

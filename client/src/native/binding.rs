@@ -6,7 +6,7 @@
 //! selector (`VersionSelector`).
 
 use crate::native::error::{AttemptFailure, Error, unexpected_response};
-use crate::native::link::{Link, RequestEvent, RequestGrants};
+use crate::native::link::{Link, RequestGrants};
 use crate::native::objects::object_request;
 use crate::native::retry::{RetrySafety, RetryState};
 use crate::native::versions::{
@@ -17,10 +17,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tenfour_types::limits::KEY_BYTES_MAX;
-use tenfour_types::native::batch::{ReadItem, split_into_messages};
 use tenfour_types::native::{
-    Conditions, HandleOperation, ObjectInfo, Operation, Range, Read, Request, Response, ToGateway,
-    VersionSelector,
+    Conditions, HandleOperation, ObjectInfo, Operation, Read, Request, Response, VersionSelector,
 };
 
 /// The result of opening one object in a batch.
@@ -202,47 +200,15 @@ impl SessionPin {
             count: keys.len() as u32,
             destination: None,
         };
-        let messages = split_into_messages(keys.iter().map(|key| ReadItem {
-            key: key.clone(),
-            range: Range::All,
-        }));
         let bucket_with_selector = VersionSelector::Open(None).append_to(&bucket);
-        let mut call = link.register_call(RequestGrants::default()).await?;
-        call.send(object_request(&bucket_with_selector, "", operation))
-            .await?;
-        for items in messages {
-            let message = ToGateway::ReadItems {
-                request_id: call.request_id,
-                items,
-            };
-            // A failed send means that the connection is broken. The loop below then receives
-            // `RequestEvent::Broken`.
-            if call.send_followup(&message).await.is_err() {
-                break;
-            }
-        }
-        let mut remaining_keys = keys.into_iter();
-        let mut results = Vec::new();
-        let reply = loop {
-            match call.next_event(client.response_timeout(0)).await {
-                RequestEvent::ItemResults(item_results) => {
-                    for (item_result, key) in item_results.into_iter().zip(&mut remaining_keys) {
-                        results.push(item_result.result.map_err(AttemptFailure::from).and_then(
-                            |response| {
-                                Self::from_response(&client, link.clone(), &bucket, key, response)
-                            },
-                        ));
-                    }
-                }
-                RequestEvent::Reply(reply) => break reply,
-                RequestEvent::Broken(_) => return Err(AttemptFailure::connection_broken(false)),
-                _ => {}
-            }
+        let request = object_request(&bucket_with_selector, "", operation);
+        let to_pin = |key: &str, response| {
+            Self::from_response(&client, link.clone(), &bucket, key.to_owned(), response)
         };
-        match reply.result? {
-            Response::BatchDone if remaining_keys.next().is_none() => Ok(Some(results)),
-            _ => Err(unexpected_response()),
-        }
+        client
+            .look_up_batch(&link, request, &keys, to_pin)
+            .await
+            .map(Some)
     }
 
     fn from_response(

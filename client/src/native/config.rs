@@ -1,6 +1,7 @@
 //! Client configuration and per-call options.
 
 use super::error::Error;
+use crate::signed::SignedHttpConfig;
 use std::time::Duration;
 use tenfour_rdma::{Endpoint, Tunables};
 use tenfour_types::append::{OFFSET_HEADER, WRITER_HEADER};
@@ -88,6 +89,16 @@ impl ClientConfig {
             encryption: WireEncryption::default(),
             customer_key: None,
             tunables: Tunables::default(),
+        }
+    }
+
+    pub(super) fn http_config<'a>(&'a self, endpoint: &'a str) -> SignedHttpConfig<'a> {
+        SignedHttpConfig {
+            endpoint,
+            region: &self.region,
+            access_key: &self.access_key,
+            secret_key: &self.secret_key,
+            session_token: self.session_token.as_deref(),
         }
     }
 

@@ -25,9 +25,7 @@ use super::error::{
 };
 use super::put::StoredWithVersionId;
 use super::results::{Bucket, Completed, Deleted, Got, Head, Served, Stored};
-use crate::signed::{
-    SignedHttpClient, SignedHttpConfig, UnsignedRequest, bucket_path, object_path,
-};
+use crate::signed::{SignedHttpClient, UnsignedRequest, bucket_path, object_path};
 use crate::xml::{element_text, parse_object_page, parse_upload_id};
 use crate::{Body, ClientError, next_frame, read_body};
 use bytes::Bytes;
@@ -93,30 +91,20 @@ fn http_read_request(
 
 impl HttpClient {
     pub(super) fn new(url: &str, config: &ClientConfig) -> Result<Self, Error> {
-        let ClientConfig {
-            region,
-            access_key,
-            secret_key,
-            ..
-        } = config;
-        let session_token = config.session_token.as_deref();
-        let http_config = SignedHttpConfig {
-            endpoint: url,
-            region,
-            access_key,
-            secret_key,
-            session_token,
-        };
         let signed_http = SignedHttpClient::new(
-            &http_config,
+            &config.http_config(url),
             config.connect_deadline,
             config.answer_deadline,
         );
         let signed_http = signed_http.map_err(|error| Error::Config(error.to_string()))?;
-        Ok(Self {
+        Ok(Self::from_signed(signed_http))
+    }
+
+    pub(super) fn from_signed(signed_http: SignedHttpClient) -> Self {
+        Self {
             signed_http,
             server_has_responded: AtomicBool::new(false),
-        })
+        }
     }
 
     /// Returns whether any request to this endpoint has ever received a response, even an error

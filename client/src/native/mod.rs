@@ -39,6 +39,7 @@ mod config;
 mod device;
 mod digest;
 mod direct;
+mod discovery;
 mod error;
 mod handle;
 mod host;
@@ -56,7 +57,9 @@ mod uploads;
 mod versions;
 
 pub use append::{Appended, Appender, AppenderOptions};
-pub use batch::{BATCH_ITEMS_MAX, BUFFER_TOO_SMALL, GetItem, GotItem, GotMany, PutItem};
+pub use batch::{
+    BATCH_ITEMS_MAX, BUFFER_TOO_SMALL, Destination, GetItem, GotItem, GotMany, PutItem, Source,
+};
 pub use config::{
     ClientConfig, CompleteOptions, GetOptions, ListOptions, PutMode, PutOptions, RetryPolicy,
 };
@@ -74,15 +77,21 @@ pub use tenfour_types::native::{
 };
 pub use tenfour_types::{Checksum, ChecksumKind, ETag, Headers, WireEncryption};
 
+use crate::aws_profile::{AwsSettings, SettingsError};
+use discovery::Discovery;
 use http::HttpClient;
 use retry::{RetrySafety, RetryState};
 use shared_link::{Route, SharedLink};
+use std::path::Path;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tenfour_gpu::CudaDevices;
 use tenfour_rdma::{ClusterKey, Domain, DomainConfig, Provider, sort_nearest_first};
+use tenfour_types::Scaled as _;
 use tenfour_types::native::PUBLIC_HANDSHAKE_KEY;
+
+const DISCOVERY_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// A client for one cluster and one user. Clones share the connection and memory.
 #[derive(Clone)]
@@ -107,11 +116,56 @@ impl Client {
     /// Registers the buffer pool and connects to the first reachable gateway. If none is reachable,
     /// the client falls back to HTTP. Without an HTTP address, it keeps trying the gateways for up
     /// to [`ClientConfig::connect_deadline`].
-    pub async fn connect(mut config: ClientConfig) -> Result<Self, Error> {
+    pub async fn connect(config: ClientConfig) -> Result<Self, Error> {
+        Self::start(config, None).await
+    }
+
+    /// Calls [`Client::discover`] with the S3 endpoint, keys and region that the AWS CLI would use.
+    /// To change other settings, load [`AwsSettings`] yourself.
+    pub async fn from_environment(profile: Option<&str>) -> Result<Self, Error> {
+        let config_error = |error: SettingsError| Error::Config(error.to_string());
+        let settings =
+            AwsSettings::load(profile, |name| std::env::var(name).ok()).map_err(config_error)?;
+        let credentials = settings.credentials().map_err(config_error)?;
+        let mut config = ClientConfig::new(&credentials.access_key, &credentials.secret_key);
+        config.session_token.clone_from(&credentials.session_token);
+        config.region = settings.region.unwrap_or(config.region);
+        config.fallback_http = settings.endpoint_url;
+        Self::discover(config, settings.ca_bundle_path.as_deref()).await
+    }
+
+    /// Like [`Client::connect`], but asks the S3 endpoint in `fallback_http` for the gateways' RDMA
+    /// endpoints: at first, and whenever none of them accepts a connection. `config.endpoints` are
+    /// used until it responds.
+    ///
+    /// The URL may be `https://`, with certificates from `ca_bundle` or the system's trust store.
+    /// Calls fall back to it unless there is a customer key, or it lacks the required encryption.
+    pub async fn discover(
+        mut config: ClientConfig,
+        ca_bundle: Option<&Path>,
+    ) -> Result<Self, Error> {
+        let Some(url) = config.fallback_http.take() else {
+            let message = "no S3 endpoint is configured: set AWS_ENDPOINT_URL, or endpoint_url in the AWS profile";
+            return Err(Error::Config(message.to_owned()));
+        };
+        let discovery = Discovery::new(&url, &config, ca_bundle)
+            .map_err(|error| Error::Config(error.to_string()))?;
+        Self::start(config, Some(discovery)).await
+    }
+
+    async fn start(mut config: ClientConfig, discovery: Option<Discovery>) -> Result<Self, Error> {
         config.resolve_encryption()?;
         config.endpoints = sort_nearest_first(config.endpoints);
         let mut transport_providers: Vec<Provider> = Vec::new();
-        for provider in config.endpoints.iter().map(Endpoint::provider) {
+        let discoverable = discovery::PROVIDERS
+            .into_iter()
+            .filter(|_| discovery.is_some());
+        for provider in config
+            .endpoints
+            .iter()
+            .map(Endpoint::provider)
+            .chain(discoverable)
+        {
             if provider.check_available().is_ok() && !transport_providers.contains(&provider) {
                 transport_providers.push(provider);
             }
@@ -148,18 +202,27 @@ impl Client {
         // If the RDMA device cannot register the pool, continue without `verbs`.
         let domain = Domain::open_with_fallback(domain_config, &[Provider::Verbs]);
         let domain = domain.map_err(|error| Error::Config(error.to_string()))?;
-        let http_client = config
-            .fallback_http
-            .as_ref()
-            .map(|url| HttpClient::new(url, &config))
-            .transpose()?;
-        if config.endpoints.is_empty() && http_client.is_none() {
+        let http_client = match (&discovery, &config.fallback_http) {
+            (Some(discovery), _) => {
+                let is_allowed = config.customer_key.is_none()
+                    && (discovery.uses_tls() || config.encryption != WireEncryption::Always);
+                is_allowed.then(|| HttpClient::from_signed(discovery.signed_http.clone()))
+            }
+            (None, Some(url)) => Some(HttpClient::new(url, &config)?),
+            (None, None) => None,
+        };
+        if config.endpoints.is_empty() && http_client.is_none() && discovery.is_none() {
             return Err(Error::Config(
                 "no gateway is configured: specify at least one endpoint or an HTTP address"
                     .to_owned(),
             ));
         }
-        let shared_link = Mutex::default();
+        // A firewall may drop connections to every discovered endpoint. Start over HTTP meanwhile.
+        let max_wait = match discovery {
+            Some(_) => config.connect_deadline.min(DISCOVERY_WAIT_MAX).scaled(),
+            None => Duration::MAX,
+        };
+        let shared_link = Mutex::new(SharedLink::new(discovery));
         let copied_bytes = AtomicU64::new(0);
         let cuda_devices = CudaDevices::default();
         let inner = ClientInner {
@@ -175,7 +238,7 @@ impl Client {
             request_flags: 0,
         };
         let mut retry_state = RetryState::new(&client, RetrySafety::ReadOnly);
-        while let Err(failure) = client.choose_route_with_timeout(Duration::MAX).await {
+        while let Err(failure) = client.choose_route_with_timeout(max_wait).await {
             retry_state.wait_for_retry(failure).await?;
         }
         Ok(client)

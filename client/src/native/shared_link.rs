@@ -5,6 +5,7 @@
 //! connection is replaced, its calls in flight run to completion on it.
 
 use super::config::ClientConfig;
+use super::discovery::Discovery;
 use super::error::{AttemptFailure, Error};
 use super::http::HttpClient;
 use super::link::{Link, LinkCore};
@@ -22,6 +23,8 @@ use tokio::time::{Instant, timeout};
 /// After a failed connection attempt, calls use their fallback route for this long before the
 /// client tries to connect again. Also the minimum time between two failovers to another gateway.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(5);
+/// Replaces `RECONNECT_INTERVAL` if the S3 endpoint has responded without any RDMA endpoints.
+const REDISCOVERY_INTERVAL: Duration = Duration::from_mins(1);
 /// Used for two timeouts:
 ///
 /// - How long a call that has a fallback waits for a connection attempt, measured from the
@@ -42,6 +45,9 @@ pub(crate) enum Route<'a> {
 #[derive(Default)]
 pub(super) struct SharedLink {
     current_link: Option<Arc<Link>>,
+    discovery: Option<Discovery>,
+    /// Replaces the configured endpoints.
+    discovered_endpoints: Option<Vec<Endpoint>>,
     /// When `current_link` reaches `LINK_MAX_AGE` and has to be replaced.
     pub(super) replacement_time: Option<Instant>,
     /// Index of the endpoint to try first. Normally this is the last endpoint that accepted a
@@ -52,8 +58,8 @@ pub(super) struct SharedLink {
     has_connected: bool,
     /// Time of the last failover from an unhealthy gateway.
     last_failover_time: Option<Instant>,
-    /// Time of the last connection attempt, if that attempt failed.
-    last_connect_failure_time: Option<Instant>,
+    /// Set if the last connection attempt failed. Calls with a fallback start no other before this.
+    next_connect_time: Option<Instant>,
     /// All connections that may still be open and hold registered memory, including replaced ones.
     all_link_cores: Vec<Weak<LinkCore>>,
 }
@@ -75,6 +81,19 @@ impl PendingConnect {
 }
 
 impl SharedLink {
+    pub(super) fn new(discovery: Option<Discovery>) -> Self {
+        Self {
+            discovery,
+            ..Self::default()
+        }
+    }
+
+    fn endpoints<'a>(&'a self, config: &'a ClientConfig) -> &'a [Endpoint] {
+        self.discovered_endpoints
+            .as_ref()
+            .unwrap_or(&config.endpoints)
+    }
+
     /// Returns the endpoints to try, with their indexes, starting at `first_endpoint_index`.
     ///
     /// If the current connection still works and is being replaced only because of its age, returns
@@ -127,13 +146,16 @@ impl SharedLink {
                 (
                     self.current_link,
                     self.first_endpoint_index,
-                    self.last_connect_failure_time,
+                    self.next_connect_time,
                 ) = (Some(link.clone()), *endpoint_index, None);
                 (self.replacement_time, self.has_connected) =
                     (Some(Instant::now() + LINK_MAX_AGE), true);
             }
             Err(error) if is_fatal_connect_error(error) => {}
-            Err(_) => self.last_connect_failure_time = Some(Instant::now()),
+            Err(Error::Config(_)) if self.discovery.is_some() && !self.has_connected => {
+                self.next_connect_time = Some(Instant::now() + REDISCOVERY_INTERVAL);
+            }
+            Err(_) => self.next_connect_time = Some(Instant::now() + RECONNECT_INTERVAL),
         }
     }
 }
@@ -154,13 +176,46 @@ impl ClientInner {
             result_rx,
         };
         shared_link.pending_connect = Some(pending_connect.clone());
-        let endpoints = shared_link.endpoints_to_try(&self.config.endpoints);
+        let endpoints = shared_link.endpoints_to_try(shared_link.endpoints(&self.config));
+        let discovery = shared_link
+            .discovery
+            .clone()
+            .filter(|_| shared_link.current_link.is_none());
+        let has_connected = shared_link.has_connected;
         let domain = self.domain.clone();
         let config = self.config.clone();
         let weak_inner = Arc::downgrade(self);
         tokio::spawn(async move {
+            let connect =
+                |endpoints| Box::pin(connect_to_first_available(&domain, &config, endpoints));
+            let discover_and_connect = async {
+                let Some(discovery) = discovery else {
+                    return connect(endpoints).await;
+                };
+                // A failover must not wait for the S3 endpoint, which may be the failed gateway.
+                let mut known_endpoints_error = None;
+                if has_connected {
+                    match connect(endpoints.clone()).await {
+                        Err(error) if !is_fatal_connect_error(&error) => {
+                            known_endpoints_error = Some(error);
+                        }
+                        result => return result,
+                    }
+                }
+                match (discovery.endpoints().await, known_endpoints_error) {
+                    (Ok(discovered), _) => {
+                        if let Some(inner) = weak_inner.upgrade() {
+                            inner.lock_shared_link().discovered_endpoints =
+                                Some(discovered.clone());
+                        }
+                        connect(discovered.into_iter().enumerate().collect()).await
+                    }
+                    (Err(_), None) if !endpoints.is_empty() => connect(endpoints).await,
+                    (Err(error), None) | (Err(_), Some(error)) => Err(error),
+                }
+            };
             let result = tokio::select! {
-                result = connect_to_first_available(&domain, &config, endpoints) => result,
+                result = discover_and_connect => result,
                 () = result_tx.closed() => return,
             };
             if let Some(inner) = weak_inner.upgrade() {
@@ -174,6 +229,17 @@ impl ClientInner {
 }
 
 impl Client {
+    /// Returns the configured or discovered RDMA endpoints, starting with the one last connected to.
+    pub fn endpoints(&self) -> Vec<Endpoint> {
+        let shared_link = self.inner.lock_shared_link();
+        let endpoints = shared_link.endpoints(self.config());
+        let rotated = endpoints
+            .iter()
+            .cycle()
+            .skip(shared_link.first_endpoint_index);
+        rotated.take(endpoints.len()).cloned().collect()
+    }
+
     /// Closes the connection, and any replaced connections that are still in use. Calls in flight
     /// fail; later calls reconnect.
     pub async fn disconnect(&self) {
@@ -243,7 +309,8 @@ impl Client {
         let (connect_attempt, fallback_route, max_wait) = {
             let mut shared_link = self.inner.lock_shared_link();
             drop(shared_link.current_link.take_if(|link| !link.is_usable()));
-            shared_link.fail_over_if_unhealthy(config.endpoints.len());
+            let endpoint_count = shared_link.endpoints(config).len();
+            shared_link.fail_over_if_unhealthy(endpoint_count);
             let is_due_for_replacement = shared_link
                 .replacement_time
                 .is_some_and(|time| time <= Instant::now());
@@ -253,8 +320,8 @@ impl Client {
                 None => http_client.as_ref().map(Route::Http),
             };
             let is_reconnect_throttled = shared_link
-                .last_connect_failure_time
-                .is_some_and(|time| time.elapsed() < RECONNECT_INTERVAL);
+                .next_connect_time
+                .is_some_and(|time| Instant::now() < time);
             // Ignore a connection attempt whose runtime has shut down, because it will never
             // finish.
             let pending_connect = shared_link
@@ -263,12 +330,13 @@ impl Client {
                 .filter(|attempt| attempt.result_rx.has_changed().is_ok());
             match (pending_connect, fallback_route) {
                 (None, Some(fallback_route))
-                    if is_reconnect_throttled || config.endpoints.is_empty() =>
+                    if is_reconnect_throttled
+                        || (endpoint_count == 0 && shared_link.discovery.is_none()) =>
                 {
                     return Ok(fallback_route);
                 }
                 (pending_connect, fallback_route) => {
-                    let max_wait = if shared_link.last_connect_failure_time.is_some() {
+                    let max_wait = if shared_link.next_connect_time.is_some() {
                         Duration::ZERO
                     } else {
                         max_wait

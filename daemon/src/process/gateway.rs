@@ -11,8 +11,8 @@ use super::codec::{self, ErasureEncoder};
 use super::monitoring::MonitoringEndpoints;
 use super::waiting::connect_when_ready;
 use super::{
-    ProcessArguments, ShutdownKind, ShutdownSignals, announce_ready, console, logging,
-    raise_descriptor_limit, replicas,
+    ProcessArguments, ShutdownKind, ShutdownSignals, announce_ready, client_endpoints, console,
+    logging, raise_descriptor_limit, replicas,
 };
 use crate::config::limits::Machine;
 use crate::config::{
@@ -151,12 +151,16 @@ pub async fn run(
         &gateway_file,
         listen_socket,
         http_server_config,
-        &admin_settings,
+        &mut admin_settings,
         &gateway,
     )
     .await;
     let serve_result = match servers_result {
         Ok(servers) => {
+            let _endpoint_reports = admin_settings.client_endpoints.map(|endpoints| {
+                let name = gateway_name(&gateway_file);
+                client_endpoints::start_reports(gateway.metadata().clone(), name, endpoints)
+            });
             serve_until_shutdown(
                 &gateway_file,
                 (servers, console_configs),
@@ -233,7 +237,7 @@ async fn create_s3_servers(
     gateway_file: &GatewayFile,
     listen_socket: ListenSocket,
     http_server_config: HttpConfig,
-    admin_settings: &AdminConfig,
+    admin_settings: &mut AdminConfig,
     gateway: &Gateway,
 ) -> Result<S3Servers> {
     // Parse and cache the IAM users now, so that the first requests do not have to.
@@ -241,16 +245,10 @@ async fn create_s3_servers(
     let audit_log = http_server_config.audit.clone();
     let request_counters = gateway.counters().requests.clone();
     let backend = Arc::new(gateway.clone());
-    let http_server = Server::with_socket(
-        listen_socket,
-        backend.clone(),
-        http_server_config.with_counters(gateway.counters()),
-        admin_settings,
-    )?;
     let rdma_server = match build_rdma_config(gateway_file)? {
         Some(config) => Some(
             RdmaServer::bind(
-                backend,
+                backend.clone(),
                 RdmaConfig {
                     audit: audit_log,
                     request_counters,
@@ -262,6 +260,17 @@ async fn create_s3_servers(
         ),
         None => None,
     };
+    if let Some(server) = &rdma_server {
+        let endpoints =
+            client_endpoints::describe(server.endpoints(), &gateway_file.cluster.metadata);
+        admin_settings.client_endpoints = Some(endpoints.await);
+    }
+    let http_server = Server::with_socket(
+        listen_socket,
+        backend,
+        http_server_config.with_counters(gateway.counters()),
+        &*admin_settings,
+    )?;
     Ok(S3Servers {
         http_server,
         rdma_server,

@@ -2,6 +2,7 @@
 //! orderly shutdown.
 
 mod caught_up;
+mod client_endpoints;
 pub mod codec;
 pub mod console;
 mod counter_socket;

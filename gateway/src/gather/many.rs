@@ -81,7 +81,15 @@ pub(crate) async fn gather_many(
             .unwrap_or_default();
         for (request_index, (request, buffer)) in requests.iter().zip(buffers).enumerate() {
             sent_count += usize::from(
-                send_request(gateway_state, request, buffer, &inbox, request_index).is_some(),
+                send_request(
+                    gateway_state,
+                    user_flow,
+                    request,
+                    buffer,
+                    &inbox,
+                    request_index,
+                )
+                .is_some(),
             );
         }
     }
@@ -243,6 +251,7 @@ fn split_into_requests<'a, 'row>(
 /// Sends one request for `fetches`. Returns `None` if the node is not connected or is busy.
 fn send_request(
     gateway_state: &GatewayState,
+    user_flow: UserFlow,
     fetches: &[ShardFetch<'_>],
     buffer: Buffer,
     inbox: &Arc<Inbox<FetchManyResponse>>,
@@ -256,7 +265,7 @@ fn send_request(
         bytes: fetch.blocks.len() as u32,
     };
     let ranges = fetches.iter().map(to_block_range).collect();
-    link.send_fetch_many(ranges, buffer, inbox, request_index)
+    link.send_fetch_many(user_flow.node_flow(), ranges, buffer, inbox, request_index)
         .ok()?;
     gateway_state
         .counters

@@ -11,6 +11,8 @@ use super::range::lookup_range;
 use crate::commit::Authorization;
 use crate::gateway::Gateway;
 use crate::gather::gather_many;
+use crate::memory::UserFlow;
+use crate::shares::Work;
 use futures::StreamExt as _;
 use futures::future::join_all;
 use std::collections::BTreeMap;
@@ -150,6 +152,25 @@ impl Gateway {
                 readers.push((body_index, reader));
             }
         }
+        // One turn covers the start of every object. The rest is charged as it is delivered.
+        let mut user_flow = UserFlow::default();
+        let mut turn_bytes = 0;
+        for (_, reader) in &mut readers {
+            let bytes = (reader.end_offset - reader.charged_offset).min(BATCHED_READ_BYTES_MAX);
+            reader.charged_offset += bytes;
+            turn_bytes += bytes;
+            user_flow = reader.user_flow;
+        }
+        let turn = match self
+            .state
+            .shares
+            .take_turn(user_flow, Work::Read(turn_bytes))
+            .await
+        {
+            Ok(turn) => turn,
+            Err(error) => return vec![Err(error.into()); results.len()],
+        };
+        turn.mark_busy();
         if self.metadata().level() >= BATCHED_READS_LEVEL {
             self.fetch_as_batch(&mut readers).await;
         }

@@ -16,6 +16,7 @@ use super::version::ObjectVersion;
 use crate::gateway::Gateway;
 use crate::memory::UserFlow;
 use crate::nodes::{DeliveryResponse, Inbox, Link, NodeError};
+use crate::shares::{Turn, Work};
 use bytes::Bytes;
 use futures::future::join_all;
 use std::ops::Range;
@@ -31,6 +32,7 @@ use tenfour_types::direct::{
     Chunk, ChunkDelivery, DC_WRITE_START_TIMEOUT, DC_WRITE_TIMEOUT, DeliveryError, Destination,
     DigestKind, DirectReadSupport,
 };
+use tenfour_types::flow::Flow;
 use tenfour_types::level::DIRECT_READS_LEVEL;
 use tenfour_types::limits::STRIPE_DATA_BYTES_MAX;
 use tenfour_types::shard_service::{ShardRef, ToNode};
@@ -118,14 +120,31 @@ impl ObjectReader {
         else {
             return Ok(None);
         };
-        let planned_stripe = self.plan_stripe(direct_read).await?;
+        // Wait before planning, because a plan names connections that may not last.
+        let segment = self.current_segment().await?;
+        let work = Work::Read(self.next_direct_range(&segment).len() as u64);
+        let turn = self
+            .gateway
+            .state
+            .shares
+            .take_turn(self.user_flow, work)
+            .await?;
+        let mut planned_stripe = self.plan_stripe(direct_read).await?;
+        planned_stripe.turn = turn;
         let chunk_lengths = planned_stripe
             .chunks
             .iter()
             .map(|chunk| u64::from(chunk.bytes));
         self.fetch_offset += chunk_lengths.sum::<u64>();
         self.delivered_offset = self.fetch_offset;
+        self.charged_offset = self.fetch_offset;
         Ok(Some(Box::new(planned_stripe)))
+    }
+
+    fn next_direct_range(&self, segment: &Segment) -> Range<usize> {
+        let window_bytes = self.gateway.state.direct_reads.window_bytes as usize;
+        self.plan_next_step(segment, STRIPE_DATA_BYTES_MAX.min(window_bytes))
+            .stored_range
     }
 
     /// Plans the chunks from `fetch_offset` to the end of the stripe that contains it. The total is
@@ -134,8 +153,7 @@ impl ObjectReader {
         let segment = self.current_segment().await?;
         let gateway_state = self.gateway.state.clone();
         let stripe_row = &segment.stripe_row;
-        let max_bytes = STRIPE_DATA_BYTES_MAX.min(gateway_state.direct_reads.window_bytes as usize);
-        let stored_range = self.plan_next_step(&segment, max_bytes).stored_range;
+        let stored_range = self.next_direct_range(&segment);
         let geometry =
             StripeGeometry::with_shape(stripe_row.data_bytes as usize, stripe_row.shape())
                 .filter(|geometry| {
@@ -211,6 +229,7 @@ impl ObjectReader {
             gateway: self.gateway.clone(),
             object_version: self.object_version.clone(),
             user_flow: self.user_flow,
+            turn: Turn::default(),
             range_start: direct_read.range_start,
             version_pin: self.version_pin.share_renewal(),
             shard_bytes: geometry.shard_bytes as u32,
@@ -234,6 +253,7 @@ struct PlannedStripe {
     gateway: Gateway,
     object_version: ObjectVersion,
     user_flow: UserFlow,
+    turn: Turn,
     /// Offset of the requested range in the object.
     range_start: u64,
     shard_bytes: u32,
@@ -248,6 +268,7 @@ struct PlannedStripe {
 struct DeliveryRequest<'a> {
     chunk_index: usize,
     link: &'a Link,
+    flow: Flow,
     delivery: ChunkDelivery,
 }
 
@@ -261,7 +282,7 @@ impl DeliveryRequest<'_> {
             delivery,
         };
         self.link
-            .send_delivery_request(to_message, inbox, self.chunk_index)
+            .send_delivery_request(self.flow, to_message, inbox, self.chunk_index)
     }
 }
 
@@ -286,6 +307,7 @@ impl DirectStripe for PlannedStripe {
         destinations: &[Option<Destination>],
         digest_kind: DigestKind,
     ) -> Vec<Option<[u8; 32]>> {
+        self.turn.mark_busy();
         let mut connection_requests = Vec::new();
         let mut dc_deliveries = Vec::new();
         let hedge_delay = self.gateway.state.nodes.delivery_hedge_delay();
@@ -306,6 +328,7 @@ impl DirectStripe for PlannedStripe {
             let request = DeliveryRequest {
                 chunk_index,
                 link: &source.link,
+                flow: self.user_flow.node_flow(),
                 delivery,
             };
             match destination {
@@ -346,6 +369,7 @@ impl DirectStripe for PlannedStripe {
             end_offset,
             key_state: KeyState::Unencrypted,
             user_flow: self.user_flow,
+            charged_offset: end_offset,
             max_step_bytes: STRIPE_DATA_BYTES_MAX,
             copy_end_offset: start,
             buffer: ReadBuffer::default(),
@@ -438,7 +462,7 @@ async fn deliver_in_two_phases(
         request_id,
         deliver_request_id,
     };
-    link.send_delivery_request(to_message, &inbox, chunk_index)
+    link.send_delivery_request(request.flow, to_message, &inbox, chunk_index)
         .ok()?;
     match timeout_at(last_packet_deadline, next_response())
         .await

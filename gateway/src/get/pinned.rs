@@ -57,7 +57,12 @@ impl PinnedBody for PinnedObject {
             fetch_offset: start,
             end_offset,
             key_state: self.key_state.clone(),
-            user_flow: self.user_flow,
+            user_flow: self
+                .gateway
+                .state
+                .shares
+                .flow_for_account(self.user_flow.account),
+            charged_offset: start,
             max_step_bytes: STRIPE_DATA_BYTES_MAX,
             copy_end_offset: start,
             buffer: ReadBuffer::default(),

@@ -293,7 +293,12 @@ impl Gateway {
             data_key: new_data_key.cloned().or(data_key),
         };
         let result = self
-            .write_stripes(self.group_of_source(source), UserFlow::default(), &mut body)
+            .write_stripes(
+                source.bucket,
+                self.group_of_source(source),
+                UserFlow::default(),
+                &mut body,
+            )
             .await;
         let (summary, data) = result.map_err(|error| body.relay.root_cause(error))?;
         if summary.checksums != checksums {

@@ -1,53 +1,63 @@
-//! A lock that serves users round-robin (stochastic fair queueing).
+//! A lock that serves users by weighted round-robin (stochastic fair queueing).
 //!
 //! Each user is hashed to one of a fixed number of queues, called *flows*. Two users may share a
-//! flow. A request first takes the lock of its flow, and only then queues for the shared lock. Only
-//! one request per flow lock can therefore wait for the shared lock, no matter how many requests a
-//! user sends.
+//! flow. A request first takes permits of its flow, and only then queues for the shared lock. The
+//! permits let as many requests wait for the shared lock as the user's weight, no matter how many
+//! the user sends.
 //!
-//! A flow has separate locks for small and large requests, so a user's small requests do not queue
+//! A flow has separate permits for small and large requests, so a user's small requests do not queue
 //! behind the large ones.
 
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
-use tokio::sync::{Mutex, MutexGuard};
+use tenfour_ops::share::AccountId;
+use tenfour_types::flow::{Flow, WEIGHT_MAX};
+use tokio::sync::{Mutex, Semaphore};
 
 const FLOW_COUNT: usize = 256;
+/// Large enough that exactly `weight` requests fit if each takes `FLOW_PERMITS / weight`.
+const FLOW_PERMITS: u32 = (WEIGHT_MAX as u32).pow(2);
 /// A request that needs at most this much memory counts as small.
 const SMALL_BYTES_MAX: usize = 2 << 20;
 
-/// The flow that a user belongs to, chosen by hashing the account name. The gateway's own work uses
-/// the default flow.
+/// The user for whom work is done. The gateway's own work uses the default.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
-pub(crate) struct UserFlow(usize);
+pub(crate) struct UserFlow {
+    pub(crate) account: AccountId,
+    /// `None` for the gateway's own work, and while the cluster does not use shares.
+    pub(crate) weight: Option<u8>,
+}
 
 impl UserFlow {
-    pub(crate) fn for_account(account_name: &str) -> Self {
-        let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(account_name);
-        Self(hash as usize % FLOW_COUNT)
+    pub(crate) fn node_flow(self) -> Flow {
+        self.weight
+            .map(|weight| Flow::new(self.account.0, weight))
+            .unwrap_or_default()
     }
 }
 
 pub(super) struct FairLock {
-    /// Two locks per flow: one for small requests and one for large requests.
-    flow_locks: Box<[[Mutex<()>; 2]]>,
+    /// Two semaphores per flow: one for small requests and one for large requests.
+    flow_permits: Box<[[Semaphore; 2]]>,
     shared_lock: Mutex<()>,
 }
 
 impl FairLock {
     pub(super) fn new() -> Self {
         Self {
-            flow_locks: (0..FLOW_COUNT).map(|_| Default::default()).collect(),
+            flow_permits: (0..FLOW_COUNT)
+                .map(|_| [FLOW_PERMITS as usize; 2].map(Semaphore::new))
+                .collect(),
             shared_lock: Mutex::new(()),
         }
     }
 
-    /// Acquires the lock for a request that needs `bytes` of memory. The lock is held until both
-    /// guards are dropped.
-    pub(super) async fn lock(&self, user_flow: UserFlow, bytes: usize) -> [MutexGuard<'_, ()>; 2] {
-        let flow_guard = self.flow_locks[user_flow.0][usize::from(bytes > SMALL_BYTES_MAX)]
-            .lock()
-            .await;
-        [self.shared_lock.lock().await, flow_guard]
+    /// Acquires the lock for a request that needs `bytes` of memory. The lock is held until the
+    /// result is dropped.
+    pub(super) async fn lock(&self, user_flow: UserFlow, bytes: usize) -> impl Send {
+        let flow_guard = self.flow_permits[user_flow.account.0 as usize % FLOW_COUNT]
+            [usize::from(bytes > SMALL_BYTES_MAX)]
+        .acquire_many(FLOW_PERMITS / u32::from(user_flow.weight.unwrap_or(1)))
+        .await;
+        (self.shared_lock.lock().await, flow_guard)
     }
 }
 
@@ -57,7 +67,7 @@ mod tests {
     use futures::future::join_all;
 
     #[tokio::test]
-    async fn backlog_of_one_user_delays_others_by_one_turn() {
+    async fn backlog_of_one_user_delays_others_by_its_weight() {
         let fair_lock = FairLock::new();
         let service_order = parking_lot::Mutex::new(Vec::new());
         let large_bytes = 10 << 20;
@@ -68,17 +78,24 @@ mod tests {
             ("a small", "a", 4096),
             ("b1", "b", large_bytes),
             ("b2", "b", large_bytes),
+            ("c1", "c", large_bytes),
+            ("c2", "c", large_bytes),
+            ("c3", "c", large_bytes),
         ];
         let initial_guards = fair_lock.lock(UserFlow::default(), 0).await;
         let waiters = join_all(requests.map(async |(name, user, bytes)| {
-            let _turn = fair_lock.lock(UserFlow::for_account(user), bytes).await;
+            let flow = UserFlow {
+                account: AccountId::new(user),
+                weight: (user == "c").then_some(2),
+            };
+            let _turn = fair_lock.lock(flow, bytes).await;
             service_order.lock().push(name);
             tokio::task::yield_now().await;
         }));
         tokio::join!(biased; waiters, async { drop(initial_guards) });
         assert_eq!(
             *service_order.lock(),
-            ["a1", "a small", "b1", "a2", "b2", "a3"]
+            ["a1", "a small", "b1", "c1", "c2", "a2", "b2", "c3", "a3"]
         );
     }
 }

@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
 use tenfour_rdma::{Frozen, Provider, Remote};
+use tenfour_types::flow::Flow;
 use tenfour_types::{DiskId, NodeId};
 use tokio::sync::oneshot;
 
@@ -382,15 +383,16 @@ impl Credit {
     /// failure, labelled with `tag`.
     pub(crate) fn write_record(
         mut self,
+        flow: Flow,
         disk: DiskId,
         record: Frozen,
         inbox: &Arc<Inbox<StoreResponse>>,
         tag: usize,
     ) -> Result<(), NodeError> {
         match self.link.send_store(
+            flow,
             disk,
-            self.slot_number,
-            self.slot_address,
+            (self.slot_number, self.slot_address),
             record,
             inbox,
             tag,

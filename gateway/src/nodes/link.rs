@@ -30,6 +30,7 @@ use tenfour_rdma::{
     Remote,
 };
 use tenfour_types::direct::{DeliveryError, DirectReadSupport};
+use tenfour_types::flow::Flow;
 use tenfour_types::level::VERIFY_AT_READER_LEVEL;
 use tenfour_types::shard_service::{
     BlockRange, FromNode, ShardChecksums, ShardError, ShardRef, ToNode,
@@ -222,9 +223,9 @@ impl Link {
     /// receives the node's response, labelled with `tag`.
     pub(super) fn send_store(
         &self,
+        flow: Flow,
         disk: DiskId,
-        slot_number: u16,
-        slot_address: Remote,
+        (slot_number, slot_address): (u16, Remote),
         record: Frozen,
         inbox: &Arc<Inbox<StoreResponse>>,
         tag: usize,
@@ -250,7 +251,7 @@ impl Link {
         // stopped receiving.
         let post_result = self
             .connection
-            .post_write(record, slot_address, Some(u32::from(slot_number)))
+            .post_write(record, slot_address, Some(flow.label_slot(slot_number)))
             .now_or_never();
         let error = match post_result {
             Some(Ok(completion)) => {
@@ -286,8 +287,10 @@ impl Link {
     ///
     /// `epoch` is the version of the cluster map that was used to locate the shard. The cluster's
     /// `feature_level` selects the message format.
+    #[allow(clippy::too_many_arguments)]
     pub(crate) fn send_fetch(
         &self,
+        flow: Flow,
         shard_ref: ShardRef,
         (epoch, feature_level): (Epoch, Level),
         range: Range<usize>,
@@ -304,7 +307,8 @@ impl Link {
             inbox: inbox.clone(),
             tag,
         };
-        self.send_request(
+        self.send_request_for_flow(
+            flow,
             RequestKind::Fetch(shard_ref.disk),
             recipient,
             |request_id| {
@@ -343,6 +347,7 @@ impl Link {
     /// the buffer's length. The caller must verify the data.
     pub(crate) fn send_fetch_many(
         &self,
+        flow: Flow,
         ranges: Vec<BlockRange>,
         buffer: Buffer,
         inbox: &Arc<Inbox<FetchManyResponse>>,
@@ -353,7 +358,7 @@ impl Link {
         let destination = grant.remote();
         let inbox = inbox.clone();
         let recipient = ResponseRecipient::FetchMany { grant, inbox, tag };
-        self.send_request(RequestKind::Node, recipient, |request_id| {
+        self.send_request_for_flow(flow, RequestKind::Node, recipient, |request_id| {
             ToNode::FetchMany {
                 request_id,
                 ranges,
@@ -426,6 +431,16 @@ impl Link {
         recipient: ResponseRecipient,
         make_message: impl FnOnce(u32) -> ToNode,
     ) -> Result<(), NodeError> {
+        self.send_request_for_flow(Flow::default(), kind, recipient, make_message)
+    }
+
+    fn send_request_for_flow(
+        &self,
+        flow: Flow,
+        kind: RequestKind,
+        recipient: ResponseRecipient,
+        make_message: impl FnOnce(u32) -> ToNode,
+    ) -> Result<(), NodeError> {
         let request_id = {
             let now = Instant::now();
             let mut request_table = self.request_table.lock();
@@ -453,7 +468,7 @@ impl Link {
             );
             request_id
         };
-        let message = Bytes::from(make_message(request_id).to_bytes());
+        let message = Bytes::from(flow.label_message(make_message(request_id).to_bytes()));
         let error = match self.connection.post_send(message).now_or_never() {
             Some(Ok(completion)) => {
                 if let Some(pending_request) = self

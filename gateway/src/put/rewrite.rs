@@ -4,7 +4,9 @@
 //! The new stripes get new ids. The shards of the abandoned stripe become garbage.
 
 use super::StripeWriter;
-use crate::fanout::{DurableStripe, FanoutError, REWRITES_MAX, write_shape, write_stripe_shards};
+use crate::fanout::{
+    DurableStripe, FanoutError, REWRITES_MAX, write_shape, write_stripe_shards_for_flow,
+};
 use crate::stripe::{StripeBuilder, StripeError, buffer_sizes};
 use tenfour_encryption::{DataKey, DecryptError, PACKAGE_BYTES, plaintext_bytes};
 use tenfour_erasure::geometry::StripeGeometry;
@@ -76,7 +78,13 @@ impl StripeWriter<'_> {
         let encoded_stripe = builder
             .encode_yielding(stripe_id, &*self.gateway_state.codec)
             .await?;
-        write_stripe_shards(self.gateway_state, encoded_stripe, |_| {}).await
+        write_stripe_shards_for_flow(
+            self.gateway_state,
+            self.user_flow.node_flow(),
+            encoded_stripe,
+            |_| {},
+        )
+        .await
     }
 }
 

@@ -9,6 +9,7 @@ use crate::failpoints;
 use crate::gateway::Gateway;
 use crate::pack::SMALL_BYTES_MAX;
 use crate::pack::{PackedObject, SmallObject};
+use crate::shares::Turn;
 use std::sync::Arc;
 use tenfour_ops::trace;
 use tenfour_ops::transfer::{BodySummary, SourceError, WriteError};
@@ -22,6 +23,7 @@ impl Gateway {
         group_id: MetaGroupId,
         source: &mut dyn ObjectSource,
         mut small_object: SmallObject,
+        turn: Turn,
     ) -> Result<(BodySummary, DurableData), WriteError> {
         let gateway_state = &self.state;
 
@@ -36,6 +38,7 @@ impl Gateway {
         )
         .await?;
         failpoints::trigger(failpoints::RECEIVED);
+        turn.mark_busy();
 
         // Verify the client's checksums and signature before the data is packed with other objects.
         // A crash leaves nothing.

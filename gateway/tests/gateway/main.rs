@@ -47,5 +47,6 @@ mod native_handles;
 mod native_versions;
 mod pipeline;
 mod settings_limits;
+mod shares;
 mod support;
 mod tokens;

@@ -42,7 +42,7 @@ struct DirectReadFixture {
 
 /// Configures the endpoints on which a node accepts clients: shared memory, TCP, and the RDMA
 /// device if there is one.
-fn configure_client_listeners(config: &mut NodeConfig) {
+pub fn configure_client_listeners(config: &mut NodeConfig) {
     let socket_path = config.disks[0]
         .dir
         .join(format!("node-{}.s3", config.node.0));

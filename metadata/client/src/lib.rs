@@ -18,6 +18,6 @@ pub mod net;
 pub use client::{
     CommandTicket, ConfigScope, FlushWait, GroupExport, GroupLogIndexes, GroupStatus, JoinError,
     JoinResponse, Lease, Metadata, MetadataClientOptions, MetadataError, MetadataStatus,
-    QuotaCheck, ReadTicket, ReplicaSet, ReplicaStatus, StripeTicket, request_join,
+    QuotaCheck, ReadTicket, ReplicaSet, ReplicaStatus, StripeTicket, command_key, request_join,
 };
 pub use net::{JoinToken, ParseTokenError};

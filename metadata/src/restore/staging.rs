@@ -19,8 +19,8 @@ use super::{backup_error, compare, dir_error, load};
 use crate::raft::{GroupTables, last_applied_log_id, replace_membership};
 use crate::raft_types::{Replica, Vote};
 use crate::state::{
-    cluster_config, cluster_map, cluster_overview, load_last_fence_number, pending_fences,
-    prepare_restored_state, reset_series_after_restore, resume_fence_forwarding,
+    CachePurge, cluster_config, cluster_map, cluster_overview, load_last_fence_number,
+    pending_fences, prepare_restored_state, reset_series_after_restore, resume_fence_forwarding,
 };
 use crate::store::{LogDatabase, ReplicaIdentity};
 use crate::table::{Overlay, TableError, TableMut};
@@ -241,6 +241,28 @@ impl StagedReplica {
             }
         }
         Ok(None)
+    }
+
+    /// Backups do not hold the data of cache buckets, so their stripes could stay degraded forever.
+    pub(super) fn empty_cache_buckets(&self) -> Result<(), RestoreError> {
+        let purge_group = |tables: &GroupTables| {
+            let mut purge = CachePurge::default();
+            let mut has_more = true;
+            while has_more {
+                let changes = tables.read(|table| {
+                    let applied_index = last_applied_log_id(table)?.map_or(0, |id| id.index);
+                    let mut overlay = Overlay::new(table);
+                    has_more = purge.next_batch(&mut overlay, applied_index)?;
+                    Ok(overlay.into_changes())
+                })?;
+                tables.commit(changes)?;
+            }
+            Ok(())
+        };
+        for (group_id, tables) in (0..).zip(&self.tables_by_group_id).skip(1) {
+            purge_group(tables).map_err(|error| backup_error(group_id, error))?;
+        }
+        Ok(())
     }
 
     /// Compares the stripe metadata with the shards found on the disks, and corrects the recorded

@@ -5,6 +5,7 @@
 //! caller first confirms leadership with Raft's read index protocol. All other reads return what
 //! this replica has applied so far, which may be stale.
 
+mod endpoints;
 mod jobs;
 mod links;
 
@@ -23,6 +24,7 @@ use crate::state::{
     removed_ids, was_any_id_removed,
 };
 use crate::table::{Table, TableError};
+use endpoints::EndpointDirectory;
 use jobs::JobMonitor;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -127,6 +129,7 @@ pub(super) struct ClusterGroupState {
     /// Maintained only on the leader. Lock order: `node_heartbeats` before `link_monitor`.
     pub(super) link_monitor: Mutex<LinkMonitor>,
     job_monitor: Mutex<JobMonitor>,
+    endpoint_directory: Mutex<EndpointDirectory>,
     replica_id: u64,
     reachability: Arc<Reachability>,
     /// Cluster-wide repair throughput. Maintained only on the leader.
@@ -166,6 +169,7 @@ impl ClusterGroupState {
             handle_reports: Mutex::default(),
             link_monitor: Mutex::default(),
             job_monitor: Mutex::default(),
+            endpoint_directory: Mutex::default(),
             replica_id,
             reachability,
             repair_rate,
@@ -297,6 +301,13 @@ impl ClusterGroupState {
             ClusterQuery::ReportJobs { reporter, reports } => {
                 self.job_monitor.lock().record(reporter, reports);
                 ClusterResponse::JobSettings(view.job_settings.clone())
+            }
+            ClusterQuery::ReportEndpoints { gateway, endpoints } => {
+                self.endpoint_directory.lock().record(gateway, endpoints);
+                ClusterResponse::EndpointsReported
+            }
+            ClusterQuery::Endpoints => {
+                ClusterResponse::Endpoints(self.endpoint_directory.lock().list())
             }
             ClusterQuery::Status => {
                 let Some(cluster) = view.overview.cluster_id else {

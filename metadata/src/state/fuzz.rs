@@ -198,6 +198,7 @@ impl InMemoryObjectGroup {
                 | IndexCommand::AdvanceWatermark { .. }
                 | IndexCommand::BuildStripeIndex { .. }
                 | IndexCommand::CountUsage { .. }
+                | IndexCommand::TrimCache { .. }
                 | IndexCommand::CountShapes { .. }
                 | IndexCommand::ChangeReplicationQueue { .. }
                 | IndexCommand::ClearImport { .. }

@@ -99,6 +99,15 @@ pub(super) mod tag {
     pub(in crate::state) const UNMERGED: u8 = 82;
     /// Groups 1..n: manifest version → the offset below which a replaced object's chunks are freed.
     pub(in crate::state) const CHUNKS_FREED_BELOW: u8 = 83;
+    /// Groups 1..n: the `CacheReleaseHead`.
+    pub(in crate::state) const CACHE_RELEASE_HEAD: u8 = 90;
+    /// Groups 1..n: the release queue of cache buckets, keyed like `Space::ReleaseQueue`.
+    pub(in crate::state) const CACHE_RELEASE_QUEUE: u8 = 91;
+    /// Groups 1..n: bucket → `CacheRow`. Its age index follows: bucket, modification time, object
+    /// key → (empty).
+    pub(in crate::state) const CACHE: u8 = 92;
+    /// Groups 1..n: position in a ring → a stripe that a cache bucket has freed.
+    pub(in crate::state) const FREED_CACHE_STRIPE: u8 = 93;
 
     /// Group 0: the `ClusterIdentity`.
     pub(in crate::state) const CLUSTER_IDENTITY: u8 = 32;

@@ -24,10 +24,11 @@ pub use cluster::{
     removed_ids, reset_series_after_restore, resume_fence_forwarding, was_any_id_removed,
 };
 pub use index::{
-    apply_object_group_command, convert_to_child_tables, init_object_group_tables,
-    is_leaving_usage_counted, is_stripe_index_complete, is_trimmed, is_usage_backfill_complete,
-    load_group_id, load_last_fence_number, may_hold_stripes_of, object_count, object_row_key,
-    query_object_group, replace_overrides, split_log_index, was_garbage_before_backup,
+    CachePurge, apply_object_group_command, convert_to_child_tables, init_object_group_tables,
+    is_cache_trim_due, is_leaving_usage_counted, is_stripe_index_complete, is_trimmed,
+    is_usage_backfill_complete, load_group_id, load_last_fence_number, may_hold_stripes_of,
+    object_count, object_row_key, query_object_group, replace_overrides, split_log_index,
+    was_garbage_before_backup,
 };
 #[cfg(any(test, feature = "fuzzing"))]
 pub use index::{is_stripe_index_consistent, is_usage_consistent};

@@ -33,6 +33,7 @@
 //! `docs/ARCHITECTURE.md` defines the terms.
 
 mod classify;
+mod freed;
 mod misplaced;
 mod progress;
 mod sweep;
@@ -43,6 +44,7 @@ pub(crate) use trust::find_disk_unknown_to_metadata;
 use crate::OpenDisks;
 use crate::config::NodeConfig;
 use crate::store::DiskStore;
+use freed::FreedStripeCollector;
 use progress::{GcCounters, SweepStats};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -85,14 +87,15 @@ impl GarbageCollector {
         });
         let worker_disks = open_disks.clone();
         // The sweeps outlive a pause or a panic of the task that started them.
-        let sweeps = Arc::<tokio::sync::Mutex<RunningSweeps>>::default();
+        let sweeps = Arc::<tokio::sync::Mutex<(RunningSweeps, FreedStripeCollector)>>::default();
         let _task = job.spawn(move || {
             let worker = Arc::clone(&worker);
             let open_disks = worker_disks.clone();
             let sweeps = Arc::clone(&sweeps);
             async move {
+                let (running_sweeps, freed_stripes) = &mut *sweeps.lock().await;
                 worker
-                    .run_rounds_forever(open_disks, &mut *sweeps.lock().await)
+                    .run_rounds_forever(open_disks, running_sweeps, freed_stripes)
                     .await;
             }
         });
@@ -164,6 +167,7 @@ impl GcWorker {
         self: Arc<Self>,
         open_disks: watch::Receiver<OpenDisks>,
         running_sweeps: &mut RunningSweeps,
+        freed_stripes: &mut FreedStripeCollector,
     ) {
         let mut previous_round_inputs = None;
         loop {
@@ -174,10 +178,17 @@ impl GcWorker {
                 .filter(|(disk_id, _)| !running_sweeps.contains_key(*disk_id))
                 .map(|(disk_id, store)| (*disk_id, Arc::clone(store)))
                 .collect();
-            match self
-                .run_round_if_inputs_changed(&disks, previous_round_inputs.as_ref(), running_sweeps)
-                .await
-            {
+            let round = self.run_round_if_inputs_changed(
+                &disks,
+                previous_round_inputs.as_ref(),
+                running_sweeps,
+            );
+            let result = tokio::select! {
+                biased;
+                result = round => result,
+                never = freed_stripes.run(&self, &disks) => match never {},
+            };
+            match result {
                 Ok(round_inputs) => previous_round_inputs = Some(round_inputs),
                 Err(error) => {
                     tracing::warn!(%error, "a garbage collection pass over this node's disks failed; will retry");
@@ -251,6 +262,7 @@ impl GcWorker {
             worker: &self,
             store: &store,
             stall_signal: &stall_signal,
+            saves_incarnation: true,
         }
         .run()
         .await

@@ -10,16 +10,19 @@ use super::progress::SweepStats;
 use super::{GcError, GcWorker};
 use crate::peer::RESPONSE_TIMEOUT;
 use crate::store::{CopyPage, DiskStore, MetadataIncarnation, ShardKey, StoredCopy};
+use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
 use tenfour_rdma::Buffer;
-use tenfour_types::Scaled;
+use tenfour_types::{Digest, Scaled, ShardIndex, StripeId};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
 /// Number of copies read from the shard index per page. Larger pages need fewer metadata queries in
 /// `find_copies_needing_lookup`.
 const COPIES_PER_PAGE: usize = 4096;
+/// The same when looking for given stripes, which mostly have neighbouring ids.
+const COPIES_PER_SEEK: usize = 64;
 /// Copies per tombstone batch.
 const TOMBSTONE_BATCH_SIZE: usize = 512;
 
@@ -29,6 +32,8 @@ pub(super) struct DiskSweep<'a> {
     /// Notified when a disk operation exceeds `RESPONSE_TIMEOUT`, so that the collector can move on
     /// to the next disk.
     pub(super) stall_signal: &'a Notify,
+    /// False beside the disk's full sweep, which must remain the only writer of that file.
+    pub(super) saves_incarnation: bool,
 }
 
 impl DiskSweep<'_> {
@@ -43,7 +48,7 @@ impl DiskSweep<'_> {
         let mut cursor = None;
         let mut garbage_candidates = Vec::new();
         loop {
-            let page = self.read_copy_page(cursor).await?;
+            let page = self.read_copy_page(cursor, COPIES_PER_PAGE).await?;
             self.worker.job.throttle(page.copies.len()).await;
             let copies_needing_lookup = self
                 .worker
@@ -78,6 +83,39 @@ impl DiskSweep<'_> {
             self.save_incarnation(metadata_incarnation).await?;
         }
         Ok(sweep_stats)
+    }
+
+    /// Like `run`, but skips the parts of the shard index that hold none of these stripes.
+    pub(super) async fn run_for_stripes(
+        &self,
+        stripe_ids: &BTreeSet<StripeId>,
+    ) -> Result<(), GcError> {
+        let Some(mut incarnation) = self.load_or_adopt_incarnation().await? else {
+            return Ok(());
+        };
+        let mut candidates = Vec::new();
+        let mut cursor = None;
+        let mut next_stripe = stripe_ids.first();
+        while let Some(&stripe) = next_stripe {
+            let digest = Digest([0; 16]);
+            let stripe_start = ShardIndex::new(0).map(|index| ShardKey {
+                stripe,
+                index,
+                digest,
+            });
+            let mut page = self
+                .read_copy_page(cursor.max(stripe_start), COPIES_PER_SEEK)
+                .await?;
+            page.copies
+                .retain(|copy| stripe_ids.contains(&copy.key.stripe));
+            candidates.append(&mut page.copies);
+            cursor = page.next_cursor;
+            next_stripe = cursor.and_then(|key| stripe_ids.range(key.stripe..).next());
+        }
+        for batch in candidates.chunks(TOMBSTONE_BATCH_SIZE) {
+            self.tombstone_garbage(batch, &mut incarnation).await?;
+        }
+        Ok(())
     }
 
     /// Waits for a disk operation, and notifies `stall_signal` after `RESPONSE_TIMEOUT`. Keeps
@@ -130,11 +168,15 @@ impl DiskSweep<'_> {
         Ok(())
     }
 
-    async fn read_copy_page(&self, cursor: Option<ShardKey>) -> Result<CopyPage, GcError> {
+    async fn read_copy_page(
+        &self,
+        cursor: Option<ShardKey>,
+        limit: usize,
+    ) -> Result<CopyPage, GcError> {
         Ok(self
             .await_reporting_stall(
                 self.store
-                    .run_blocking(move |store| store.list_copies(cursor, COPIES_PER_PAGE)),
+                    .run_blocking(move |store| store.list_copies(cursor, limit)),
             )
             .await??)
     }

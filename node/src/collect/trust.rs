@@ -197,6 +197,9 @@ impl DiskSweep<'_> {
         &self,
         incarnation: MetadataIncarnation,
     ) -> Result<(), GcError> {
+        if !self.saves_incarnation {
+            return Ok(());
+        }
         Ok(self
             .await_reporting_stall(
                 self.store

@@ -394,6 +394,7 @@ async fn read_local(
     let options = ReadOptions {
         skip_verification: verify_mode == VerifyMode::ResultOnly,
         is_background: true,
+        ..ReadOptions::default()
     };
     let read_future = store.fetch_async(options, full_range, buffer);
     let FetchedBlocks {

@@ -21,6 +21,7 @@ use tenfour_types::direct::{
     ChunkDelivery, DC_WRITE_START_TIMEOUT, DC_WRITE_TIMEOUT, DcMemory, DeliveryError, Destination,
     DigestKind,
 };
+use tenfour_types::flow::Flow;
 use tenfour_types::limits::{CRC_BLOCK_BYTES, SHARD_BYTES_MAX};
 use tenfour_types::native::crc64_digest;
 use tenfour_types::shard_service::{FromNode, ShardError};
@@ -77,7 +78,12 @@ impl GatewayDeliveries {
         })
     }
 
-    pub(super) async fn spawn_delivery(self: &Arc<Self>, request_id: u32, delivery: ChunkDelivery) {
+    pub(super) async fn spawn_delivery(
+        self: &Arc<Self>,
+        request_id: u32,
+        flow: Flow,
+        delivery: ChunkDelivery,
+    ) {
         let Ok(permit) = self.delivery_permits.clone().try_acquire_owned() else {
             return self
                 .respond_to_gateway(request_id, Err(ShardError::Overloaded.into()))
@@ -92,6 +98,7 @@ impl GatewayDeliveries {
                     remote: client_memory,
                 } => {
                     let write_future = gateway_deliveries.write_over_connection(
+                        flow,
                         &delivery,
                         session_id,
                         connection_id,
@@ -104,6 +111,7 @@ impl GatewayDeliveries {
                 Destination::DcTarget(dc_destination) => {
                     Box::pin(gateway_deliveries.write_to_dc_target(
                         request_id,
+                        flow,
                         &delivery,
                         dc_destination,
                     ))
@@ -135,6 +143,7 @@ impl GatewayDeliveries {
 
     async fn write_over_connection(
         &self,
+        flow: Flow,
         delivery: &ChunkDelivery,
         session_id: u64,
         connection_id: u64,
@@ -153,11 +162,12 @@ impl GatewayDeliveries {
         }
         let chunk = match connection.provider() {
             Provider::Shm => {
-                self.read_chunk(delivery, pool, Some(connection.pool()))
+                self.read_chunk(flow, delivery, pool, Some(connection.pool()))
                     .await?
             }
             Provider::Tcp | Provider::Verbs => {
-                self.read_chunk(delivery, connection.pool(), None).await?
+                self.read_chunk(flow, delivery, connection.pool(), None)
+                    .await?
             }
         };
         let write_result = connection.write(chunk.data, client_memory, None).await;
@@ -176,10 +186,12 @@ impl GatewayDeliveries {
     async fn write_to_dc_target(
         &self,
         request_id: u32,
+        flow: Flow,
         delivery: &ChunkDelivery,
         dc_destination: DcMemory,
     ) {
-        let (queue_pair, chunk) = match self.prepare_dc_write(delivery, dc_destination).await {
+        let (queue_pair, chunk) = match self.prepare_dc_write(flow, delivery, dc_destination).await
+        {
             Ok(prepared) => prepared,
             Err(error) => return self.respond_to_gateway(request_id, Err(error)).await,
         };
@@ -225,6 +237,7 @@ impl GatewayDeliveries {
 
     async fn prepare_dc_write(
         &self,
+        flow: Flow,
         delivery: &ChunkDelivery,
         dc_destination: DcMemory,
     ) -> Result<(ForeignPair, VerifiedChunk), DeliveryError> {
@@ -253,7 +266,7 @@ impl GatewayDeliveries {
         })?;
         Ok((
             queue_pair,
-            self.read_chunk(delivery, domain.pool(), None).await?,
+            self.read_chunk(flow, delivery, domain.pool(), None).await?,
         ))
     }
 
@@ -264,6 +277,7 @@ impl GatewayDeliveries {
     /// copied into it, because the client must not see the other bytes of those blocks.
     async fn read_chunk(
         &self,
+        flow: Flow,
         delivery: &ChunkDelivery,
         read_pool: &Pool,
         client_pool: Option<&Pool>,
@@ -294,6 +308,7 @@ impl GatewayDeliveries {
         let options = ReadOptions {
             skip_verification: is_planted(Bug::DirectReadUnverified),
             is_background: false,
+            flow,
         };
         let (chunk_sender, chunk_receiver) = oneshot::channel();
         let client_pool_clone = client_pool.cloned();

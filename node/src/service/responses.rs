@@ -4,6 +4,7 @@
 use crate::store::{FetchedBlocks, StoreOutcome};
 use bytes::Bytes;
 use tenfour_rdma::{Buffer, Completion, Connection, Frozen, OperationError, Remote};
+use tenfour_types::flow::Flow;
 use tenfour_types::shard_service::{FromNode, ShardChecksums, ShardCopyPage, ShardError, ShardRef};
 use tenfour_types::{Epoch, Wire};
 use tokio::sync::mpsc;
@@ -123,4 +124,5 @@ pub(super) struct FetchRequest {
     pub(super) epoch: Option<Epoch>,
     /// Set if the peer verifies the block checksums itself.
     pub(super) skip_verification: bool,
+    pub(super) flow: Flow,
 }

@@ -45,6 +45,7 @@ use tenfour_rdma::{
     Unsealed,
 };
 use tenfour_types::Wire;
+use tenfour_types::flow::Flow;
 use tenfour_types::limits::SHARD_BYTES_MAX;
 use tenfour_types::record::BLOCK_TABLE_OFFSET;
 use tenfour_types::shard_service::{FromNode, ShardError, ShardRef, TOPOLOGY_CHUNK_BYTES, ToNode};
@@ -240,14 +241,13 @@ impl PeerSession {
     /// Handles a shard record that the peer has written into a staging slot. Revokes the peer's
     /// write access, verifies the record and passes it to the disk.
     ///
-    /// The peer sends the slot's index as the immediate value of its RDMA WRITE.
+    /// The peer sends the slot's index and its flow as the immediate value of its RDMA WRITE.
     async fn on_record_written(
         &mut self,
         immediate_value: u32,
         written_bytes: u32,
     ) -> Result<(), SessionError> {
-        let slot_index = u16::try_from(immediate_value)
-            .map_err(|_| SessionError::Protocol("the staging slot number is out of range"))?;
+        let (flow, slot_index) = Flow::split_slot(immediate_value);
         let grant = self
             .staging_slot_grants
             .get_mut(usize::from(slot_index))
@@ -266,7 +266,7 @@ impl PeerSession {
                 });
             };
             match verify_for_disk(&node_state, slot_buffer, written_bytes as usize) {
-                Ok((store, record)) => store.store_record(record, Box::new(respond)),
+                Ok((store, record)) => store.store_record_for_flow(flow, record, Box::new(respond)),
                 Err((buffer, error)) => respond(StoreOutcome {
                     buffer,
                     result: Err(error),
@@ -341,6 +341,7 @@ impl PeerSession {
     }
 
     async fn on_message(&mut self, message: &[u8]) -> Result<(), SessionError> {
+        let (flow, message) = Flow::split_message(message);
         match ToNode::from_bytes(message)
             .map_err(|_| SessionError::Protocol("malformed message"))?
         {
@@ -361,6 +362,7 @@ impl PeerSession {
                     peer_memory,
                     epoch,
                     skip_verification,
+                    flow,
                 })
                 .await
             }
@@ -382,6 +384,7 @@ impl PeerSession {
                     peer_memory,
                     epoch,
                     skip_verification,
+                    flow,
                 })
                 .await
             }
@@ -403,6 +406,7 @@ impl PeerSession {
                     peer_memory,
                     epoch,
                     skip_verification,
+                    flow,
                 })
                 .await
             }
@@ -420,7 +424,7 @@ impl PeerSession {
                 ranges,
                 destination: peer_memory,
             } => {
-                self.start_fetch_many(request_id, &ranges, peer_memory)
+                self.start_fetch_many(request_id, flow, &ranges, peer_memory)
                     .await
             }
             ToNode::DirectReadSupport { request_id } => {
@@ -439,7 +443,7 @@ impl PeerSession {
                 delivery,
             } => {
                 self.direct_read_deliveries
-                    .spawn_delivery(request_id, delivery)
+                    .spawn_delivery(request_id, flow, delivery)
                     .await;
                 Ok(())
             }
@@ -617,6 +621,7 @@ impl PeerSession {
         let options = ReadOptions {
             skip_verification: request.skip_verification,
             is_background: self.is_background_peer,
+            flow: request.flow,
         };
         store.fetch_with_options(options, range, buffer, Box::new(on_done));
     }

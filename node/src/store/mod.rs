@@ -20,6 +20,7 @@ mod appender;
 mod async_disk;
 mod compact;
 mod errors;
+mod fair_queue;
 mod fields;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
@@ -65,6 +66,7 @@ pub use topology::read_topology_from_dir;
 use crate::disk::{BLOCK_BYTES, Disk, IoMode};
 use appender::{AppendJob, Appender};
 use compact::Compactor;
+use fair_queue::JobCost;
 use maintenance::MaintenanceWorker;
 use parking_lot::Mutex;
 use queue::{JobQueue, PushError};
@@ -74,6 +76,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
+use tenfour_types::flow::Flow;
 use tenfour_types::level::CHECKPOINTED_HEADERS_LEVEL;
 use tenfour_types::metrics::DiskMetrics;
 use tenfour_types::shard_service::{DiskStatus, ShardError, Topology};
@@ -111,6 +114,7 @@ pub struct ReadOptions {
     pub skip_verification: bool,
     /// Gives this read a lower priority than client reads, without starving it.
     pub is_background: bool,
+    pub flow: Flow,
 }
 
 /// The shard store of one open disk. Dropping it closes the disk cleanly.
@@ -328,6 +332,16 @@ impl<M: RecordMemory> DiskStore<M> {
     /// Appends a record in the next group commit. A shard that is already durable is acknowledged
     /// without being written again.
     pub fn store_record(&self, record: VerifiedRecord<M>, callback: StoreCallback<M>) {
+        self.store_record_for_flow(Flow::default(), record, callback);
+    }
+
+    /// Like [`Self::store_record`], taking turns with other flows.
+    pub fn store_record_for_flow(
+        &self,
+        flow: Flow,
+        record: VerifiedRecord<M>,
+        callback: StoreCallback<M>,
+    ) {
         self.shared_state
             .health()
             .request_count
@@ -339,7 +353,14 @@ impl<M: RecordMemory> DiskStore<M> {
                 result: Err(error),
             });
         }
-        let (job, error) = match self.append_queue.push(AppendJob::Store(record, callback)) {
+        let cost = JobCost {
+            flow,
+            bytes: record.header().payload_bytes,
+        };
+        let (job, error) = match self
+            .append_queue
+            .push_with_cost(AppendJob::Store(record, callback), Some(cost))
+        {
             Ok(()) => return,
             Err(PushError::Full(job)) => (job, ShardError::Overloaded),
             Err(PushError::Closed(job)) => (job, ShardError::DiskOutOfService),
@@ -379,6 +400,7 @@ impl<M: RecordMemory> DiskStore<M> {
         let ReadOptions {
             skip_verification,
             is_background,
+            flow,
         } = options;
         self.submit_read(
             ReadJob::Fetch {
@@ -388,12 +410,17 @@ impl<M: RecordMemory> DiskStore<M> {
                 callback,
             },
             is_background,
+            flow,
         );
     }
 
     /// Queues several fetches at once, at foreground priority. The blocks are not verified; the
     /// caller must do that.
-    pub fn fetch_many_unverified(&self, fetches: Vec<(FetchRange, M, FetchCallback<M>)>) {
+    pub fn fetch_many_unverified(
+        &self,
+        flow: Flow,
+        fetches: Vec<(FetchRange, M, FetchCallback<M>)>,
+    ) {
         let request_count = &self.shared_state.health().request_count;
         request_count.fetch_add(fetches.len() as u64, Ordering::Relaxed);
         let to_job = |(range, buffer, callback)| ReadJob::Fetch {
@@ -404,18 +431,18 @@ impl<M: RecordMemory> DiskStore<M> {
         };
         let jobs = fetches.into_iter().map(to_job).collect();
         self.read_lanes
-            .push_all(jobs)
+            .push_all(jobs, flow)
             .into_iter()
             .for_each(Self::reject_read);
     }
 
     /// Reads and verifies a whole record, at background priority.
     pub fn verify(&self, key: ShardKey, callback: VerifyCallback) {
-        self.submit_read(ReadJob::Verify(key, callback), true);
+        self.submit_read(ReadJob::Verify(key, callback), true, Flow::default());
     }
 
-    fn submit_read(&self, job: ReadJob<M>, is_background: bool) {
-        if let Err(error) = self.read_lanes.push(job, is_background) {
+    fn submit_read(&self, job: ReadJob<M>, is_background: bool, flow: Flow) {
+        if let Err(error) = self.read_lanes.push(job, is_background, flow) {
             Self::reject_read(error);
         }
     }

@@ -8,6 +8,7 @@
 //! A queue may have a *sibling*, which is another thread's queue for the same disk. Background jobs
 //! also yield to the sibling's foreground jobs.
 
+use super::fair_queue::{FairQueue, JobCost};
 use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -33,7 +34,7 @@ pub(super) struct JobQueue<T> {
 }
 
 struct QueueState<T> {
-    foreground_jobs: VecDeque<T>,
+    foreground_jobs: FairQueue<T>,
     background_jobs: VecDeque<T>,
     /// When the last foreground job was taken.
     last_foreground_at: Option<Instant>,
@@ -43,7 +44,7 @@ struct QueueState<T> {
 impl<T> JobQueue<T> {
     pub(super) fn new(capacity_per_priority: usize) -> Self {
         let state = QueueState {
-            foreground_jobs: VecDeque::new(),
+            foreground_jobs: FairQueue::new(),
             background_jobs: VecDeque::new(),
             last_foreground_at: None,
             is_closed: false,
@@ -67,12 +68,25 @@ impl<T> JobQueue<T> {
 
     /// Adds a foreground job. If the queue is full or closed, returns the job inside the error.
     pub(super) fn push(&self, job: T) -> Result<(), PushError<T>> {
-        self.push_to_deque(job, |state| &mut state.foreground_jobs)
+        self.push_with_cost(job, None)
+    }
+
+    /// Like `push`. A job with a cost takes turns with those of other flows.
+    pub(super) fn push_with_cost(&self, job: T, cost: Option<JobCost>) -> Result<(), PushError<T>> {
+        self.try_insert(
+            job,
+            |state| state.foreground_jobs.len(),
+            |state, job| state.foreground_jobs.push(job, cost),
+        )
     }
 
     /// Adds several foreground jobs, and returns those that were rejected. Wakes the consumer only
     /// once, so that it takes the jobs as one batch.
-    pub(super) fn push_all(&self, jobs: Vec<T>) -> Vec<PushError<T>> {
+    pub(super) fn push_all(
+        &self,
+        jobs: Vec<T>,
+        cost_of: impl Fn(&T) -> Option<JobCost>,
+    ) -> Vec<PushError<T>> {
         if jobs.is_empty() {
             return Vec::new();
         }
@@ -84,9 +98,10 @@ impl<T> JobQueue<T> {
         let free_capacity = self
             .capacity_per_priority
             .saturating_sub(state.foreground_jobs.len());
-        state
-            .foreground_jobs
-            .extend(jobs.by_ref().take(free_capacity));
+        for job in jobs.by_ref().take(free_capacity) {
+            let cost = cost_of(&job);
+            state.foreground_jobs.push(job, cost);
+        }
         drop(state);
         self.job_available.notify_one();
         jobs.map(PushError::Full).collect()
@@ -94,23 +109,27 @@ impl<T> JobQueue<T> {
 
     /// Like `push`, for a background job.
     pub(super) fn push_background(&self, job: T) -> Result<(), PushError<T>> {
-        self.push_to_deque(job, |state| &mut state.background_jobs)
+        self.try_insert(
+            job,
+            |state| state.background_jobs.len(),
+            |state, job| state.background_jobs.push_back(job),
+        )
     }
 
-    fn push_to_deque(
+    fn try_insert(
         &self,
         job: T,
-        select_deque: impl FnOnce(&mut QueueState<T>) -> &mut VecDeque<T>,
+        queue_len: impl FnOnce(&QueueState<T>) -> usize,
+        insert: impl FnOnce(&mut QueueState<T>, T),
     ) -> Result<(), PushError<T>> {
         let mut state = self.state.lock();
         if state.is_closed {
             return Err(PushError::Closed(job));
         }
-        let jobs = select_deque(&mut state);
-        if jobs.len() >= self.capacity_per_priority {
+        if queue_len(&state) >= self.capacity_per_priority {
             return Err(PushError::Full(job));
         }
-        jobs.push_back(job);
+        insert(&mut state, job);
         drop(state);
         self.job_available.notify_one();
         Ok(())
@@ -169,7 +188,7 @@ impl<T> JobQueue<T> {
     /// Removes all waiting jobs. Used when the consumer thread is gone.
     pub(super) fn drain(&self) -> VecDeque<T> {
         let mut state = self.state.lock();
-        let mut all_jobs = std::mem::take(&mut state.foreground_jobs);
+        let mut all_jobs: VecDeque<T> = state.foreground_jobs.drain().collect();
         all_jobs.append(&mut state.background_jobs);
         all_jobs
     }
@@ -189,8 +208,7 @@ impl<T> QueueState<T> {
         now: Instant,
         is_sibling_busy: bool,
     ) {
-        let foreground_count = self.foreground_jobs.len().min(foreground_limit);
-        batch.extend(self.foreground_jobs.drain(..foreground_count));
+        let foreground_count = self.foreground_jobs.take_batch(batch, foreground_limit);
         if foreground_count > 0 {
             self.last_foreground_at = Some(now);
         }

@@ -15,9 +15,16 @@ impl Capabilities {
     pub const DIGEST_LAST: Self = Self(1 << 2);
     /// The [append headers](crate::append) in a `Put`, and the option `wait_ms`.
     pub const APPENDS: Self = Self(1 << 3);
+    /// `HeadMany`.
+    pub const HEAD_MANY: Self = Self(1 << 4);
     /// Everything that this build's gateway supports.
-    pub const ALL: Self =
-        Self(Self::BATCHES.0 | Self::FAST_ETAG.0 | Self::DIGEST_LAST.0 | Self::APPENDS.0);
+    pub const ALL: Self = Self(
+        Self::BATCHES.0
+            | Self::FAST_ETAG.0
+            | Self::DIGEST_LAST.0
+            | Self::APPENDS.0
+            | Self::HEAD_MANY.0,
+    );
 
     pub fn contains(self, other: Self) -> bool {
         self.0 & other.0 == other.0

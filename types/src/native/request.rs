@@ -52,7 +52,7 @@ pub enum ToGateway {
         request: Request,
         key: CustomerKey,
     },
-    /// The next items of an [`Operation::GetMany`] request.
+    /// The next items of an [`Operation::GetMany`] or [`Operation::HeadMany`] request.
     ReadItems {
         request_id: u32,
         items: Vec<ReadItem>,
@@ -216,6 +216,7 @@ impl Request {
             | Operation::Get { .. }
             | Operation::GetCrc64 { .. }
             | Operation::GetMany { .. }
+            | Operation::HeadMany { .. }
             | Operation::PutMany { .. }
             | Operation::Put { .. }
             | Operation::CreateUpload { .. }
@@ -316,6 +317,8 @@ pub enum Operation {
     /// Stores a [batch](super::batch) of objects. Unless all objects are empty, the gateway grants
     /// one buffer into which the client writes all their bodies.
     PutMany { count: u32 },
+    /// Returns the metadata of a [batch](super::batch) of objects. The items have no ranges.
+    HeadMany { count: u32 },
 }
 
 /// The range and conditions of a GET or HEAD.

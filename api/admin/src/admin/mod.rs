@@ -5,6 +5,7 @@
 
 mod cluster;
 mod command;
+mod discovery;
 mod history;
 mod node_actions;
 mod permissions;
@@ -12,6 +13,7 @@ mod process;
 mod route;
 mod services;
 
+pub use discovery::Discovery;
 pub use history::MetricsHistory;
 pub use services::Deployment;
 
@@ -291,6 +293,10 @@ async fn authorize_and_dispatch(
             .chart_points_json(&call.parameters)?,
         Route::ReplicasAndBackups => {
             services::replicas_and_backups(admin_handles()?.metadata).await?
+        }
+        Route::Endpoints => {
+            let host_id = call.parameters.get("host").unwrap_or_default();
+            json!({ "endpoints": api.discovery.endpoints(&admin_handles()?, host_id).await })
         }
         Route::Deployment => json!(api.admin_state.deployment),
     })

@@ -214,7 +214,8 @@ pub async fn usable_buckets(
             let quota = Quota::from_settings(&config.bucket_settings(bucket.id));
             json!({ "objects": usage.objects, "bytes": usage.bytes, "quota_objects": quota.max_objects, "quota_bytes": quota.max_bytes })
         });
-        json!({ "name": bucket.name.as_str(), "created_ms": bucket.created_ms, "usage": usage })
+        let cache_expiry_s = config.bucket_settings(bucket.id).cache_expiry_s();
+        json!({ "name": bucket.name.as_str(), "created_ms": bucket.created_ms, "usage": usage, "cache_expire_after_s": cache_expiry_s })
     });
     Ok(
         json!({ "buckets": buckets.collect::<Vec<_>>(), "next": next_cursor.as_ref().map(PageCursor::to_token) }),

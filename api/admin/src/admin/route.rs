@@ -29,6 +29,8 @@ pub enum Route {
     /// Metadata replicas and backups.
     ReplicasAndBackups,
     Deployment,
+    /// The RDMA endpoints of all gateways.
+    Endpoints,
     NodeAction(NodeId, NodeAction),
 }
 
@@ -95,6 +97,7 @@ impl Route {
             ["history"] => (Method::GET, Self::History),
             ["services"] => (Method::GET, Self::ReplicasAndBackups),
             ["deployment"] => (Method::GET, Self::Deployment),
+            ["endpoints"] => (Method::GET, Self::Endpoints),
             ["nodes", node_id, action] => (
                 Method::POST,
                 Self::NodeAction(
@@ -110,7 +113,11 @@ impl Route {
     /// API require no action.
     pub fn required_action(self) -> Option<&'static str> {
         match self {
-            Self::WhoAmI | Self::OpenApi | Self::AllowedActions | Self::UsableBuckets => None,
+            Self::WhoAmI
+            | Self::OpenApi
+            | Self::AllowedActions
+            | Self::UsableBuckets
+            | Self::Endpoints => None,
             Self::ClusterOverview
             | Self::TrafficMetrics
             | Self::BucketUsage
@@ -132,7 +139,7 @@ mod tests {
     fn openapi_description_matches_the_routes() {
         let document = crate::commands::openapi_document(serde_json::Map::new());
         let paths = document["paths"].as_object().unwrap();
-        assert_eq!(paths.len(), 17);
+        assert_eq!(paths.len(), 18);
         for (path, path_item) in paths {
             let (method, route) = Route::for_path(&path.replace("{node}", "3")).expect(path);
             let operation = &path_item[method.as_str().to_lowercase()];

@@ -138,7 +138,7 @@ impl MetricsOperation {
             native::Operation::Get { .. }
             | native::Operation::GetCrc64 { .. }
             | native::Operation::GetMany { .. } => Self::GetObject,
-            native::Operation::Head(_) => Self::HeadObject,
+            native::Operation::Head(_) | native::Operation::HeadMany { .. } => Self::HeadObject,
             native::Operation::Handle(_) => Self::Other,
             native::Operation::Put { .. } | native::Operation::PutMany { .. } => Self::PutObject,
             native::Operation::Delete { .. } => Self::DeleteObject,

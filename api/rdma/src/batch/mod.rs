@@ -1,12 +1,12 @@
-//! The batch requests `GetMany` and `PutMany`. An *item* is one object to read or write. The client
-//! sends the items in *follow-up* messages after the request. This module receives the items, and
-//! sends back their results.
+//! The batch requests `GetMany`, `HeadMany` and `PutMany`. An *item* is one object to read or write.
+//! The client sends the items in *follow-up* messages after the request. This module receives the
+//! items, and sends back their results.
 //!
 //! Each item is authorized, audited and counted in the metrics as if it were a separate request. An
 //! error that fails the whole batch is audited and counted once.
 
 mod get;
-mod open;
+mod lookup;
 mod put;
 
 use crate::context::{RequestState, SessionContext};

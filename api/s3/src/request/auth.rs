@@ -96,6 +96,9 @@ impl S3Access for AccessCheck {
     async fn check(&self, context: &mut S3AccessContext<'_>) -> S3Result<()> {
         let requester = resolve_requester(context);
         self.key_usage_recorder.record_use(&requester, "s3");
+        tenfour_ops::admit(&*self.backend, &requester, 1)
+            .await
+            .map_err(to_s3_error)?;
         // Authorize with the headers that the client sent. `context` lacks some of the headers to
         // be stored with the object, because the request was normalized for the S3 library (`s3s`).
         let original_headers = normalize::cloned_canonical_headers(context.extensions_mut());

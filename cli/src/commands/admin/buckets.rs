@@ -1,6 +1,7 @@
 //! `tenfour admin bucket`: manages buckets without an S3 client, using the same create and delete
 //! logic as gateways.
 
+use super::cache::format_expiry;
 use super::user_names::any_access_key;
 use crate::commands::session::{Session, outln};
 use anyhow::{Context, Result, anyhow, bail};
@@ -152,6 +153,10 @@ async fn run_list(session: &Session) -> Result<()> {
             user_display_name(&config, &bucket.owner),
             creation_date,
             versioning.to_owned(),
+            config
+                .bucket_settings(bucket.id)
+                .cache_expiry_s()
+                .map_or("-".to_owned(), format_expiry),
         ]
     };
     let bucket_to_json = |bucket: &&Bucket| {
@@ -163,11 +168,12 @@ async fn run_list(session: &Session) -> Result<()> {
         json!({
             "name": bucket.name.as_str(), "owner": user_display_name(&config, &bucket.owner), "created": iso_date(bucket.created_ms),
             "versioning": versioning, "being_removed": bucket.state == BucketState::Closing,
+            "cache_expire_after_s": config.bucket_settings(bucket.id).cache_expiry_s(),
         })
     };
     session.set_result(buckets.iter().map(bucket_to_json).collect());
     let rows: Vec<_> = buckets.into_iter().map(format_row).collect();
-    session.print_table(&["bucket", "owner", "created", "versions"], &rows);
+    session.print_table(&["bucket", "owner", "created", "versions", "cache"], &rows);
     Ok(())
 }
 

@@ -2,6 +2,7 @@
 //! and verifies shards.
 
 mod buckets;
+mod cache;
 pub mod check_policies;
 mod collect;
 mod defaults;
@@ -66,6 +67,9 @@ pub enum AdminCommand {
     /// Create, list and remove buckets.
     #[command(subcommand)]
     Bucket(BucketCommand),
+    /// Manage cache buckets, whose objects expire after minutes and are evicted at the quota.
+    #[command(subcommand)]
+    Cache(cache::CacheCommand),
     /// Show or change the defaults for new buckets: object ownership (ACLs) and the public access
     /// block.
     Defaults(DefaultsArguments),
@@ -197,6 +201,7 @@ pub async fn run(session: &Session, command: AdminCommand) -> Result<()> {
     match command {
         AdminCommand::User(command) => users::run(session, command).await,
         AdminCommand::Bucket(command) => buckets::run(session, command).await,
+        AdminCommand::Cache(command) => cache::run(session, command).await,
         AdminCommand::Defaults(arguments) => defaults::run(session, arguments).await,
         AdminCommand::Explain(arguments) => explain::run(session, arguments).await,
         AdminCommand::CheckPolicies => check_policies::run(session).await,

@@ -1,9 +1,12 @@
 //! `tenfour admin quota` and `tenfour admin usage`: manage the quotas of buckets and users, and
 //! show their usage.
 
+mod shares;
+
 use crate::commands::session::{Session, outln};
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
+use shares::ShareArguments;
 use std::collections::BTreeMap;
 use std::str::FromStr;
 use std::sync::Arc;
@@ -15,6 +18,7 @@ use tenfour_metadata_client::{Metadata, QuotaCheck};
 use tenfour_ops::requester::iam_directory;
 use tenfour_report::units::ByteSize;
 use tenfour_report::usage::{self, BucketUsageReport};
+use tenfour_types::level::SHARES_LEVEL;
 use tenfour_types::{BucketName, Scaled};
 use tokio::time::{Instant, sleep};
 
@@ -35,7 +39,7 @@ pub struct QuotaSubject {
     #[arg(long, value_name = "NAME", value_parser = BucketName::new)]
     bucket: Option<BucketName>,
     /// Name or access key of a user. The quota applies to the total of all buckets that the user
-    /// owns.
+    /// owns. A weight or ceiling applies to the user's requests, and can also be set for a role's ARN.
     #[arg(long, value_name = "USER")]
     user: Option<String>,
 }
@@ -58,8 +62,8 @@ impl<T: FromStr> FromStr for QuotaLimit<T> {
 /// Subcommands of `tenfour admin quota`.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum QuotaCommand {
-    /// Set the quota of a bucket, or of all buckets of a user. Limits that are not given stay
-    /// unchanged.
+    /// Set the quota of a bucket, or of all buckets of a user, or a user's weight and ceilings.
+    /// Limits that are not given stay unchanged.
     Set {
         /// The bucket or user that the quota applies to.
         #[command(flatten)]
@@ -73,6 +77,8 @@ pub enum QuotaCommand {
         /// Maximum number of buckets that a user may own.
         #[arg(long, value_name = "N", conflicts_with = "bucket")]
         buckets: Option<QuotaLimit<u64>>,
+        #[command(flatten)]
+        share: ShareArguments,
     },
     /// Remove all limits from a bucket or a user.
     Remove {
@@ -80,7 +86,7 @@ pub enum QuotaCommand {
         #[command(flatten)]
         subject: QuotaSubject,
     },
-    /// Show all quotas, and how much of each is in use.
+    /// Show all quotas with how much of each is in use, and users' weights and ceilings.
     Show,
 }
 
@@ -102,10 +108,14 @@ pub(super) async fn run(session: &Session, command: QuotaCommand) -> Result<()> 
             bytes,
             objects,
             buckets,
+            share,
         } => {
             ensure!(
-                bytes.is_some() || objects.is_some() || buckets.is_some(),
-                "specify a limit: --bytes, --objects, or --buckets for a user"
+                bytes.is_some()
+                    || objects.is_some()
+                    || buckets.is_some()
+                    || share != ShareArguments::default(),
+                "specify a limit: --bytes, --objects, or for a user --buckets, --weight, --bytes-per-second or --requests-per-second"
             );
             let metadata = session.metadata().await?;
             let apply_limits = |current_quota: Quota| Quota {
@@ -114,12 +124,15 @@ pub(super) async fn run(session: &Session, command: QuotaCommand) -> Result<()> 
                 max_objects: objects.map_or(current_quota.max_objects, |limit| limit.0),
                 max_buckets: buckets.map_or(current_quota.max_buckets, |limit| limit.0),
             };
-            change_quota(&metadata, &subject, apply_limits).await?;
+            change_quota(&metadata, &subject, share, apply_limits).await?;
             print_quotas(session, &metadata, Some(&subject)).await
         }
         QuotaCommand::Remove { subject } => {
             let metadata = session.metadata().await?;
-            change_quota(&metadata, &subject, |_| Quota::default()).await
+            change_quota(&metadata, &subject, ShareArguments::REMOVE_ALL, |_| {
+                Quota::default()
+            })
+            .await
         }
         QuotaCommand::Show => print_quotas(session, &session.metadata().await?, None).await,
     }
@@ -128,12 +141,13 @@ pub(super) async fn run(session: &Session, command: QuotaCommand) -> Result<()> 
 async fn change_quota(
     metadata: &Metadata,
     subject: &QuotaSubject,
+    share: ShareArguments,
     update_quota: impl Fn(Quota) -> Quota,
 ) -> Result<()> {
     match (&subject.bucket, &subject.user) {
         (Some(bucket_name), _) => change_bucket_quota(metadata, bucket_name, update_quota).await,
         (None, Some(user_name_or_key)) => {
-            change_user_quota(metadata, user_name_or_key, update_quota).await
+            change_user_quota(metadata, user_name_or_key, share, update_quota).await
         }
         (None, None) => bail!("specify --bucket or --user"),
     }
@@ -174,29 +188,42 @@ async fn change_bucket_quota(
 async fn change_user_quota(
     metadata: &Metadata,
     user_name_or_key: &str,
+    share: ShareArguments,
     update_quota: impl Fn(Quota) -> Quota,
 ) -> Result<()> {
     for _ in 0..ATTEMPTS_MAX {
         let config = metadata.refresh_config().await?;
-        let document_name =
-            Quota::user_document_name(&resolve_owner_id(&config, user_name_or_key)?);
-        let current_quota = config
-            .identities
-            .documents
-            .get(&document_name)
-            .map(|text| Quota::parse(text))
-            .unwrap_or_default();
-        let quota = update_quota(current_quota);
-        if quota.max_bytes.is_some() || quota.max_objects.is_some() {
-            wait_for_usage_reports(metadata, &config, None).await?;
+        let mut documents = Vec::from_iter(share.changed_document(&config, user_name_or_key)?);
+        if !documents.is_empty() {
+            metadata.require_level(SHARES_LEVEL).await?;
         }
-        if quota == current_quota {
+        match resolve_owner_id(&config, user_name_or_key) {
+            Ok(owner_id) => {
+                let document_name = Quota::user_document_name(&owner_id);
+                let current_quota = config
+                    .identities
+                    .documents
+                    .get(&document_name)
+                    .map(|text| Quota::parse(text))
+                    .unwrap_or_default();
+                let quota = update_quota(current_quota);
+                if quota.max_bytes.is_some() || quota.max_objects.is_some() {
+                    wait_for_usage_reports(metadata, &config, None).await?;
+                }
+                if quota != current_quota {
+                    documents.push((
+                        document_name,
+                        (!quota.is_unlimited()).then(|| quota.to_string()),
+                    ));
+                }
+            }
+            // IAM users and roles own no buckets, but can have a share.
+            Err(_) if update_quota(Quota::default()).is_unlimited() => {}
+            Err(error) => return Err(error),
+        }
+        if documents.is_empty() {
             return Ok(());
         }
-        let documents = vec![(
-            document_name,
-            (!quota.is_unlimited()).then(|| quota.to_string()),
-        )];
         let expected_revision = config.identities.revision;
         let change = IdentityChange {
             expected_revision,
@@ -245,7 +272,7 @@ const USAGE_NOT_COUNTED_MESSAGE: &str = "bucket usage is still being counted, wh
 
 /// Returns the usage of all buckets, or only of `bucket_name`. Waits up to `USAGE_COUNT_TIMEOUT`
 /// for the initial usage count to finish.
-async fn wait_for_usage_reports(
+pub(super) async fn wait_for_usage_reports(
     metadata: &Metadata,
     config: &Arc<Config>,
     bucket_name: Option<&BucketName>,
@@ -293,8 +320,7 @@ async fn print_quotas(
     let usage_reports = wait_for_usage_reports(metadata, &config, None).await?;
     let selected_owner_id = subject
         .and_then(|subject| subject.user.as_deref())
-        .map(|user_name_or_key| resolve_owner_id(&config, user_name_or_key))
-        .transpose()?;
+        .and_then(|user| shares::resolve_account_name(&config, user).ok());
     let is_selected = |bucket_name: Option<&BucketName>, owner_id: Option<&str>| {
         subject.is_none_or(|subject| {
             subject.bucket.as_ref() == bucket_name && selected_owner_id.as_deref() == owner_id
@@ -363,12 +389,16 @@ async fn print_quotas(
             .concat(),
         );
     }
-    session.set_result(Value::Array(json_rows));
-    if rows.is_empty() {
-        outln!(session, "no quotas are set");
-    } else {
+    if !rows.is_empty() {
         session.print_table(&["quota", "bytes", "objects", "buckets"], &rows);
     }
+    json_rows.extend(shares::print_shares(session, &config, |account_name| {
+        is_selected(None, Some(account_name))
+    }));
+    if json_rows.is_empty() {
+        outln!(session, "no quotas are set");
+    }
+    session.set_result(Value::Array(json_rows));
     Ok(())
 }
 

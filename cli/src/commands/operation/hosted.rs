@@ -51,6 +51,7 @@ fn required_iam_action(command_path: &str, has_arguments: bool) -> Option<&'stat
             | "stripes",
         ] if !has_arguments => GET_CLUSTER_ACTION,
         ["bucket" | "replication", _] | ["defaults" | "encrypt"] => "tenfour:ManageBuckets",
+        ["cache", _] => "tenfour:ManageCaches",
         ["quota", _] => "tenfour:ManageQuotas",
         ["kms", _] => "tenfour:ManageKeys",
         ["node" | "gateway" | "replica" | "collect", _]
@@ -376,6 +377,13 @@ mod tests {
         };
         assert_eq!(action_for(json!({})), GET_CLUSTER_ACTION);
         assert_eq!(action_for(json!({ "pause": true })), UPDATE_CLUSTER_ACTION);
+    }
+
+    #[test]
+    fn making_a_cache_requires_its_own_action() {
+        let arguments = json!({ "bucket": "blocks", "expire_after": "10m" });
+        let (_, action) = parse_json_call("admin/cache/set", &arguments).unwrap();
+        assert_eq!(action, "tenfour:ManageCaches");
     }
 
     #[test]

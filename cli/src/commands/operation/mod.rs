@@ -5,7 +5,6 @@
 //! cases the same code runs, and accesses the cluster through a [`Session`].
 
 mod arguments;
-mod aws_profile;
 mod definition;
 mod hosted;
 mod remote;
@@ -17,12 +16,12 @@ pub use hosted::{gateway_command_registry, openapi_paths};
 use super::check;
 use super::session::{ClusterAccess, Session};
 use anyhow::{Context, Result, bail};
-use aws_profile::AwsSettings;
 use clap::ArgMatches;
 use definition::ConnectionArguments;
 use remote::AdminApiCall;
 use std::sync::Arc;
 use tenfour_admin::commands::CommandEvent;
+use tenfour_client::aws_profile::AwsSettings;
 use tenfour_daemon::connect::ClusterLocation;
 use tenfour_daemon::exit::CheckFailed;
 use tenfour_types::Scaled;

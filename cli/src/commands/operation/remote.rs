@@ -1,7 +1,6 @@
 //! Runs a command through a gateway's admin API.
 
 use super::arguments::to_api_request;
-use super::aws_profile::AwsSettings;
 use super::terminal::{Terminal, replace_control_characters};
 use anyhow::{Context, Result, anyhow, bail};
 use clap::ArgMatches;
@@ -9,6 +8,7 @@ use serde_json::Value;
 use tenfour_admin::commands::{CommandEvent, CommandOutcome, EVENT_STREAM_MEDIA_TYPE, PATH_PREFIX};
 use tenfour_client::ClientError;
 use tenfour_client::admin::AdminClient;
+use tenfour_client::aws_profile::AwsSettings;
 use tenfour_daemon::exit::CheckFailed;
 
 const CONNECTION_LOST_MESSAGE: &str = "the connection to the gateway closed before the command finished; the command may have taken effect";

@@ -1,7 +1,7 @@
 """Client for tenfour, an erasure-coded S3 object store. Transfers objects over RDMA directly to and from your memory, and falls back to HTTP.
 
 >>> import tenfour
->>> client = tenfour.Client("shm:/run/tenfour/gateway-1.s3", http="http://127.0.0.1:9000")
+>>> client = tenfour.Client()  # configured like the AWS CLI
 >>> client.create_bucket("photos")
 >>> client.put_object("photos", "hello", b"hello")
 >>> client.get_object("photos", "hello")
@@ -15,11 +15,13 @@ A client is thread-safe. Calls release the GIL while they wait, and Ctrl-C inter
 
 from ._appender import Appender
 from ._async import AsyncAppender, AsyncClient, AsyncObjectHandle
-from ._client import Appended, BatchRead, Bucket, Client, ItemRead, Listing, ObjectInfo, Read, Stored, Version
+from ._client import Appended, BatchRead, Bucket, Client, ItemRead, Listing, ObjectInfo, Read, Stored, Upload, Version
 from ._encryption import KmsKey
 from ._handle import ObjectHandle
 from ._native import set_timeout_scale
 from ._native import transports as _transports
+from ._reader import ObjectReader
+from ._writer import ObjectWriter
 from .errors import (
     AccessDenied,
     BufferTooSmall,
@@ -57,12 +59,15 @@ __all__ = [
     "NotFound",
     "ObjectHandle",
     "ObjectInfo",
+    "ObjectReader",
+    "ObjectWriter",
     "OutcomeUnknown",
     "PreconditionFailed",
     "ProtocolError",
     "Read",
     "Stored",
     "Unreachable",
+    "Upload",
     "Version",
     "set_timeout_scale",
     "transports",

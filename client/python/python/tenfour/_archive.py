@@ -16,12 +16,14 @@ import torch  # type: ignore[import-not-found, unused-ignore]
 
 from ._numpy import numpy
 
-__all__ = ["HEAD_BYTES", "ArchiveBuffer", "RawTensor", "find_raw_tensor"]
+__all__ = ["CAN_FRAME", "HEAD_BYTES", "ArchiveBuffer", "RawTensor", "find_raw_tensor", "frame_tensor", "is_raw"]
 
 # The archive of a plain tensor has less than this besides the tensor's memory.
 HEAD_BYTES = 4096
 # The local header of an uncompressed ZIP member. The group holds the lengths of its name and of its extra field.
 MEMBER_HEADER = re.compile(rb"PK\x03\x04.{4}\0\0.{16}(.{4})", re.DOTALL)
+# frame_tensor needs PyTorch 2.5.
+CAN_FRAME = hasattr(torch.serialization, "skip_data")
 
 
 class ArchiveBuffer:
@@ -45,6 +47,44 @@ class ArchiveBuffer:
 
     def contents(self) -> Any:
         return self._array[: self.size]
+
+
+def is_raw(value: Any) -> bool:
+    """Returns whether this is a plain tensor whose memory the client can access, and holds exactly its elements in C order."""
+    return (
+        type(value) is torch.Tensor
+        and (value.is_cpu or (value.is_cuda and torch.version.hip is None))
+        and value.layout == torch.strided
+        and not (value.is_quantized or value.is_nested or value.is_conj() or value.is_neg())
+        and value.is_contiguous()
+    )
+
+
+def frame_tensor(tensor: torch.Tensor) -> tuple[bytearray, bytearray]:
+    """Returns the bytes before and after a tensor's elements in its archive. The archive lacks their CRC-32, which PyTorch does not check."""
+    recorder: Any = _FrameRecorder()
+    with torch.serialization.skip_data():
+        # This memory is never touched, so it does not become resident.
+        torch.save(torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu"), recorder)
+    head, tail = recorder.chunks
+    return head, tail
+
+
+class _FrameRecorder:
+    """A target for ``torch.save``, which seeks over the data that it skips."""
+
+    def __init__(self) -> None:
+        self.chunks = [bytearray()]
+
+    def write(self, data: Any) -> int:
+        self.chunks[-1] += data
+        return len(data)
+
+    def seek(self, _offset: int, _whence: int) -> None:
+        self.chunks.append(bytearray())
+
+    def flush(self) -> None:
+        pass
 
 
 @dataclass(frozen=True)

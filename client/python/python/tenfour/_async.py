@@ -1,4 +1,4 @@
-"""The ``asyncio`` client. Each call runs on a worker thread, which waits with the GIL released."""
+"""The ``asyncio`` client. Data calls complete through a file descriptor. The other calls run on worker threads, which wait with the GIL released."""
 
 from __future__ import annotations
 
@@ -8,13 +8,14 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterat
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 from types import TracebackType
-from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, Unpack, overload
+from typing import Any, Concatenate, Literal, NoReturn, ParamSpec, TypeVar, Unpack, cast, overload
 
 from ._appender import Appender
-from ._client import PAGE_KEYS, Client, Item, Listing, Objects, PutManyOptions, Stored, Version
+from ._calls import LoopQueue, Steps, advance, result_of, steps_of
+from ._client import PAGE_KEYS, Client, Item, ItemInto, Listing, Memory, Objects, PutManyOptions, Read, Stored, Version
 from ._encryption import Encryption
-from ._handle import ObjectHandle, ReadMode
-from ._native import Cancellation
+from ._handle import ObjectHandle, ReadMode, _check_range
+from ._native import Call, Cancellation
 from .errors import Error, InvalidRequest, OutcomeUnknown
 
 __all__ = ["AsyncAppender", "AsyncClient", "AsyncObjectHandle"]
@@ -29,11 +30,35 @@ WAITING_READS_MAX = 1024
 def _awaited(
     method: Callable[Concatenate[Client, P], T], changes: bool = False, ends_within: float = 0.0
 ) -> Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]]:
+    is_data_call = hasattr(method, "__wrapped__")
+
     @functools.wraps(method)
     async def call(self: AsyncClient, /, *arguments: P.args, **named: P.kwargs) -> T:
+        if is_data_call:
+            return await self._drive(steps_of(method)(self.client, *arguments, **named), changes, ends_within)
         return await self._run(functools.partial(method, self.client, *arguments, **named), changes, ends_within)
 
     return call
+
+
+async def _end_cancelled(
+    running: asyncio.Future[Any], cancellation: Cancellation, cancelled: asyncio.CancelledError, changes: bool, ends_within: float
+) -> NoReturn:
+    while not running.done():
+        try:
+            await asyncio.wait([running], timeout=ends_within)
+            if not running.done():
+                cancellation.cancel()
+                await asyncio.wait([running])
+        except asyncio.CancelledError:
+            # A second cancellation skips the grace period.
+            ends_within = 0.0
+    # Retrieve the exception, so that asyncio does not log it as unhandled.
+    running.exception()
+    if changes:
+        text = "the call was cancelled in flight: the change was applied either completely or not at all"
+        raise cancelled from OutcomeUnknown(text, is_retryable=True)
+    raise cancelled
 
 
 class AsyncClient:
@@ -45,12 +70,16 @@ class AsyncClient:
     A cancelled call, for example after a timeout, stops accessing its memory before ``CancelledError`` is raised. If it was a write or a delete, the
     error's ``__cause__`` is :class:`tenfour.OutcomeUnknown`: the change was applied either completely or not at all.
 
-    At most ``calls`` calls run concurrently. The others wait, and have no effect if they are cancelled while waiting.
+    Reads, PUTs, HEADs, deletes and their batches need no thread. Listings, appends, views, opening objects and calls on buckets take one each. At most
+    ``calls`` of either kind run concurrently. The others wait, and have no effect if they are cancelled while waiting.
     Waiting reads do not count: up to 1,024 of them run on threads of their own.
     """
 
     def __init__(self, client: Client, *, calls: int = 64) -> None:
         self.client = client
+        self._calls_max = calls
+        self._slots: dict[asyncio.AbstractEventLoop, asyncio.Semaphore] = {}
+        self._data_calls: set[asyncio.Future[None]] = set()
         self._threads = ThreadPoolExecutor(calls, "tenfour-async")
         self._waiting_read_threads = ThreadPoolExecutor(WAITING_READS_MAX, "tenfour-follow")
         self._waiting_reads: set[Cancellation] = set()
@@ -72,6 +101,19 @@ class AsyncClient:
     head_object = _awaited(Client.head_object)
     delete_object = _awaited(Client.delete_object, changes=True)
     get_many_into = _awaited(Client.get_many_into, ends_within=INTO_MEMORY_S)
+    exists_many = _awaited(Client.exists_many)
+    delete_many = _awaited(Client.delete_many, changes=True)
+    _get_each_into: Callable[..., Steps[list[Any]]] = _awaited(Client.get_each_into, ends_within=INTO_MEMORY_S)
+    _get_many: Callable[..., Steps[list[Any]]] = _awaited(Client.get_many)
+    _put_many: Callable[..., Steps[list[Any]]] = _awaited(Client.put_many, changes=True)
+
+    @overload
+    async def get_each_into(self, bucket: str, items: Iterable[ItemInto], *, return_exceptions: Literal[False] = False) -> list[Read]: ...
+    @overload
+    async def get_each_into(self, bucket: str, items: Iterable[ItemInto], *, return_exceptions: bool) -> list[Read | Error]: ...
+    async def get_each_into(self, bucket: str, items: Iterable[ItemInto], *, return_exceptions: bool = False) -> list[Any]:
+        """See :meth:`tenfour.Client.get_each_into`."""
+        return await self._get_each_into(bucket, items, return_exceptions=return_exceptions)
 
     @overload
     async def get_many(self, bucket: str, items: Iterable[Item], *, return_exceptions: Literal[False] = False) -> list[bytes]: ...
@@ -79,7 +121,7 @@ class AsyncClient:
     async def get_many(self, bucket: str, items: Iterable[Item], *, return_exceptions: bool) -> list[bytes | Error]: ...
     async def get_many(self, bucket: str, items: Iterable[Item], *, return_exceptions: bool = False) -> list[Any]:
         """See :meth:`tenfour.Client.get_many`."""
-        return await self._run(lambda: self.client.get_many(bucket, items, return_exceptions=return_exceptions), False, 0.0)
+        return await self._get_many(bucket, items, return_exceptions=return_exceptions)
 
     @overload
     async def put_many(
@@ -89,7 +131,7 @@ class AsyncClient:
     async def put_many(self, bucket: str, objects: Objects, *, return_exceptions: bool, **options: Unpack[PutManyOptions]) -> list[Stored | Error]: ...
     async def put_many(self, bucket: str, objects: Objects, *, return_exceptions: bool = False, **options: Unpack[PutManyOptions]) -> list[Any]:
         """See :meth:`tenfour.Client.put_many`."""
-        return await self._run(lambda: self.client.put_many(bucket, objects, return_exceptions=return_exceptions, **options), True, 0.0)
+        return await self._put_many(bucket, objects, return_exceptions=return_exceptions, **options)
 
     async def open(self, bucket: str, key: str, *, version_id: str | None = None, one_sided: bool = False) -> AsyncObjectHandle:
         """See :meth:`tenfour.Client.open`."""
@@ -181,21 +223,33 @@ class AsyncClient:
         except asyncio.CancelledError as cancelled:
             if job.cancel() or running.cancelled():
                 raise
-            while not running.done():
-                try:
-                    await asyncio.wait([running], timeout=ends_within)
-                    if not running.done():
-                        cancellation.cancel()
-                        await asyncio.wait([running])
-                except asyncio.CancelledError:
-                    # A second cancellation skips the grace period.
-                    ends_within = 0.0
-            # Retrieve the exception, so that asyncio does not log it as unhandled.
-            running.exception()
-            if changes:
-                text = "the call was cancelled in flight: the change was applied either completely or not at all"
-                raise cancelled from OutcomeUnknown(text, is_retryable=True)
-            raise
+            await _end_cancelled(running, cancellation, cancelled, changes, ends_within)
+
+    async def _drive(self, steps: Steps[T], changes: bool, ends_within: float) -> T:
+        loop = asyncio.get_running_loop()
+        if loop not in self._slots:
+            self._slots = {other: slots for other, slots in self._slots.copy().items() if not other.is_closed()}
+        slots = self._slots.get(loop) or self._slots.setdefault(loop, asyncio.Semaphore(self._calls_max))
+        ended = loop.create_future()
+        self._data_calls.add(ended)
+        try:
+            async with slots:
+                call = advance(steps, None)
+                while True:
+                    call = advance(steps, await self._submit(call, changes, ends_within))
+        except StopIteration as end:
+            return cast(T, end.value)
+        finally:
+            steps.close()
+            self._data_calls.remove(ended)
+            ended.set_result(None)
+
+    async def _submit(self, call: Call[Any], changes: bool, ends_within: float) -> Any:
+        running, cancellation = LoopQueue.submit(call)
+        try:
+            return await asyncio.shield(running)
+        except asyncio.CancelledError as cancelled:
+            await _end_cancelled(running, cancellation, cancelled, changes, ends_within)
 
     async def aclose(self) -> None:
         """Ends waiting reads and waits for the other calls in progress, then stops the threads and closes the connection."""
@@ -204,6 +258,8 @@ class AsyncClient:
             cancellation.cancel()
         await asyncio.to_thread(self._waiting_read_threads.shutdown)
         await asyncio.to_thread(self._threads.shutdown)
+        if data_calls := [call for call in self._data_calls.copy() if call.get_loop() is asyncio.get_running_loop()]:
+            await asyncio.wait(data_calls)
         await asyncio.to_thread(self.client.close)
 
     async def __aenter__(self) -> AsyncClient:
@@ -231,10 +287,21 @@ class AsyncObjectHandle:
         await self._client._run(self.handle.load, False, 0.0)
 
     async def read(self, offset: int = 0, length: int | None = None) -> bytes:
-        return await self._client._run(lambda: self.handle.read(offset, length), False, 0.0)
+        async def steps() -> bytes:
+            _check_range(offset, length)
+            result = self.handle._native.read(offset, length)
+            return result if isinstance(result, bytes) else await result_of(result)
+
+        return await self._client._drive(steps(), False, 0.0)
 
     async def read_into(self, offset: int, buffer: Any) -> int:
-        return await self._client._run(lambda: self.handle.read_into(offset, buffer), False, INTO_MEMORY_S)
+        return (await self.read_each_into([(offset, buffer)]))[0]
+
+    async def read_each_into(self, items: Iterable[tuple[int, Memory]]) -> list[int]:
+        async def steps() -> list[int]:
+            return await result_of(self.handle._prepare_reads(items))
+
+        return await self._client._drive(steps(), False, INTO_MEMORY_S)
 
     async def view(self, offset: int = 0, length: int | None = None) -> memoryview:
         return await self._client._run(lambda: self.handle.view(offset, length), False, 0.0)

@@ -6,14 +6,14 @@ each item by a path relative to the checkpoint's key. It is written last, and da
 
 from __future__ import annotations
 
+import contextlib
 import io
 import math
 import os
 import pickle
 import uuid
-from collections import defaultdict, deque
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
 from itertools import count
@@ -24,9 +24,11 @@ import torch.distributed.checkpoint as dcp  # type: ignore[import-not-found, unu
 from torch.distributed.checkpoint.planner import LoadItemType, ReadItem, WriteItem  # type: ignore[import-not-found, unused-ignore]
 from torch.distributed.checkpoint.storage import WriteResult  # type: ignore[import-not-found, unused-ignore]
 
-from ._archive import HEAD_BYTES, ArchiveBuffer, RawTensor, find_raw_tensor
+from ._archive import CAN_FRAME, HEAD_BYTES, ArchiveBuffer, RawTensor, find_raw_tensor, is_raw
 from ._client import Client
 from ._numpy import as_memory
+from ._tensor_upload import HOST_IN_PLACE_BYTES_MIN, TensorUploader
+from ._transfers import Job, run_jobs, to_buffer, wait_for_stream
 from .errors import NotFound, OutcomeUnknown
 
 __all__ = ["CheckpointReader", "CheckpointWriter"]
@@ -34,14 +36,10 @@ __all__ = ["CheckpointReader", "CheckpointWriter"]
 # Tensors of at least this size get an object and a read of their own. Smaller items share objects and reads of up to SHARED_BYTES_MAX.
 LARGE_BYTES_MIN = 256 << 10
 SHARED_BYTES_MAX = 8 << 20
-# Limit of the temporary memory of all transfers in flight. A larger tensor is transferred alone.
-STAGING_BYTES_MAX = 1 << 30
 # Attempts of a write or delete whose outcome is unknown.
 ATTEMPTS_MAX = 5
 
 T = TypeVar("T")
-Job: TypeAlias = tuple[int, Callable[[], T]]
-"""The temporary memory that a transfer needs, in bytes, and a function that performs it."""
 Resolved: TypeAlias = "Iterable[tuple[WriteItem, torch.Tensor | io.BytesIO]]"
 Loaded: TypeAlias = "list[tuple[ReadItem, torch.Tensor | io.BytesIO]]"
 
@@ -112,17 +110,6 @@ class _Checkpoint:
     def _metadata_key(self, rank: int | None) -> str:
         return self._key_of(".metadata" if rank is None else f"__{rank}.metadata")
 
-    def _run(self, jobs: Iterable[Job[T]], consume: Callable[[T], object] = lambda _: None) -> None:
-        """Runs jobs on threads. Iterates over ``jobs`` and consumes their results in order on the calling thread. No job outlives the call."""
-        running: deque[tuple[int, Future[T]]] = deque()
-        with ThreadPoolExecutor(self.threads, "tenfour-checkpoint") as pool:
-            for nbytes, job in jobs:
-                while running and (len(running) >= 2 * self.threads or nbytes + sum(held for held, _ in running) > STAGING_BYTES_MAX):
-                    consume(running.popleft()[1].result())
-                running.append((nbytes, pool.submit(job)))
-            while running:
-                consume(running.popleft()[1].result())
-
 
 class CheckpointWriter(_Checkpoint, dcp.StorageWriter):  # type: ignore[misc, unused-ignore]
     """Stores a checkpoint in PyTorch's format under ``key``, or under the ``checkpoint_id`` of the save, with up to ``threads`` concurrent uploads.
@@ -152,6 +139,7 @@ class CheckpointWriter(_Checkpoint, dcp.StorageWriter):  # type: ignore[misc, un
 
     def write_data(self, plan: dcp.SavePlan, planner: dcp.SavePlanner) -> torch.futures.Future[list[WriteResult]]:
         client = self.client.in_this_process()
+        uploader = TensorUploader(client, self.bucket)
         prefix = f"__{self._rank}_{uuid.uuid4().hex}_"
         # A custom planner may reuse one buffer for all items, so each item is serialized before the next is resolved.
         can_defer = _inherits(planner, dcp.DefaultSavePlanner, "resolve_data", "lookup_object", "transform_object")
@@ -163,10 +151,21 @@ class CheckpointWriter(_Checkpoint, dcp.StorageWriter):  # type: ignore[misc, un
         def serialize_and_upload(path: str, values: Resolved, capacity: int) -> list[WriteResult]:
             return upload(path, *_serialize(path, values, capacity))
 
+        def upload_raw(path: str, item: WriteItem, tensor: torch.Tensor) -> list[WriteResult]:
+            nbytes = _retry_unknown(uploader.upload, self._key_of(path), tensor)
+            return [WriteResult(item.index, nbytes, dcp.filesystem._StorageInfo(path, 0, nbytes))]
+
         def jobs() -> Iterator[Job[list[WriteResult]]]:
             for number, items in enumerate(_group_into_objects(plan.items)):
                 path = f"{prefix}{number}.distcp"
                 nbytes = sum(_tensor_bytes(item) + HEAD_BYTES for item in items)
+                if can_defer and CAN_FRAME and _tensor_bytes(items[0]) >= LARGE_BYTES_MIN:
+                    tensor = planner.resolve_data(items[0])
+                    if isinstance(tensor, torch.Tensor) and is_raw(tensor := tensor.detach()):
+                        wait_for_stream(tensor)
+                        # A CUDA tensor may have to be copied to the host after all.
+                        yield nbytes if tensor.is_cuda else min(nbytes, HOST_IN_PLACE_BYTES_MIN), partial(upload_raw, path, items[0], tensor)
+                        continue
                 values = ((item, _to_host(planner.resolve_data(item))) for item in items)
                 if can_defer:
                     yield nbytes, partial(serialize_and_upload, path, list(values), nbytes)
@@ -174,7 +173,7 @@ class CheckpointWriter(_Checkpoint, dcp.StorageWriter):  # type: ignore[misc, un
                     yield nbytes, partial(upload, path, *_serialize(path, values, nbytes))
 
         written: list[WriteResult] = []
-        self._run(jobs(), written.extend)
+        run_jobs(self.threads, jobs(), written.extend)
         return _completed(written)
 
     def finish(self, metadata: dcp.Metadata, results: list[list[WriteResult]]) -> None:
@@ -193,7 +192,7 @@ class CheckpointWriter(_Checkpoint, dcp.StorageWriter):  # type: ignore[misc, un
             if key != own_key:
                 _retry_unknown(client.delete_object, self.bucket, key)
         obsolete = set().union(*replaced.values()) - _data_paths(metadata)
-        self._run((0, partial(_retry_unknown, client.delete_object, self.bucket, self._key_of(path))) for path in obsolete)
+        run_jobs(self.threads, ((0, partial(_retry_unknown, client.delete_object, self.bucket, self._key_of(path))) for path in obsolete))
 
     def _find_replaced(self, client: Client) -> dict[str, set[str]]:
         """Returns the keys of the metadata objects that this save supersedes, each with the paths of its data objects.
@@ -227,8 +226,8 @@ class CheckpointReader(_Checkpoint, dcp.StorageReader):  # type: ignore[misc, un
 
     >>> torch.distributed.checkpoint.load(state, storage_reader=CheckpointReader(client, "checkpoints", "step-1"))
 
-    Large contiguous CPU tensors are filled in place, with up to ``threads`` concurrent reads. Like all PyTorch checkpoints, these are partly pickled:
-    load only those that you trust.
+    Large contiguous CPU and CUDA tensors are filled in place, with up to ``threads`` concurrent reads. Like all PyTorch checkpoints, these are partly
+    pickled: load only those that you trust.
     """
 
     # PyTorch passes the rank only if the parameter is named `kwargs`.
@@ -279,7 +278,7 @@ class CheckpointReader(_Checkpoint, dcp.StorageReader):  # type: ignore[misc, un
                     target.copy_(value)
                 planner.commit_tensor(item, target)
 
-        self._run(jobs(), commit)
+        run_jobs(self.threads, jobs(), commit)
         return _completed(None)
 
     def _find_raw_tensors(self, client: Client, items: dict[_Extent, list[ReadItem]]) -> dict[_Extent, RawTensor]:
@@ -312,14 +311,17 @@ class CheckpointReader(_Checkpoint, dcp.StorageReader):  # type: ignore[misc, un
 
         def read(rows: torch.Tensor | None) -> Loaded:
             if rows is not None:
-                self._read_into(client, source, rows)
-                return [(item, rows)]
+                # The client may be unable to use this kind of CUDA allocation.
+                with contextlib.suppress(BufferError):
+                    self._read_into(client, source, to_buffer(rows))
+                    return [(item, rows)]
             rows = torch.empty(shape, dtype=tensor.dtype, device="cpu")
             self._read_into(client, source, rows)
             return [(item, _narrow(rows, (0, *item.storage_offsets[1:]), item.lengths))]
 
         if target is not None and target.dtype == tensor.dtype and target.shape == item.lengths == shape:
-            return 0, partial(read, target)
+            wait_for_stream(target)
+            return source.nbytes if target.is_cuda else 0, partial(read, target)
         return source.nbytes, partial(read, None)
 
     def _read_extents(self, client: Client, extents: list[_Extent], items: dict[_Extent, list[ReadItem]]) -> Loaded:
@@ -340,15 +342,12 @@ class CheckpointReader(_Checkpoint, dcp.StorageReader):  # type: ignore[misc, un
             raise ValueError(f"the checkpoint's object {key!r} is truncated: expected at least {extent.stop} bytes")
 
 
-def _retry_unknown(call: Callable[..., Any], *arguments: Any) -> None:
+def _retry_unknown(call: Callable[..., T], *arguments: Any) -> T:
     """Repeats a write or delete whose outcome is unknown, as after a gateway restart. That is safe because a save is the only writer of its keys."""
-    for attempts_left in reversed(range(ATTEMPTS_MAX)):
-        try:
-            call(*arguments)
-            return
-        except OutcomeUnknown:
-            if not attempts_left:
-                raise
+    for _ in range(ATTEMPTS_MAX - 1):
+        with contextlib.suppress(OutcomeUnknown):
+            return call(*arguments)
+    return call(*arguments)
 
 
 def _completed(value: T) -> torch.futures.Future[T]:
@@ -416,16 +415,12 @@ def _in_place_targets(plan: dcp.LoadPlan, planner: dcp.LoadPlanner) -> dict[int,
     if not _inherits(planner, dcp.DefaultLoadPlanner, "resolve_tensor", "lookup_tensor", "transform_tensor"):
         return {}
     targets = [(item, planner.resolve_tensor(item).detach()) for item in plan.items if item.type == LoadItemType.TENSOR]
-    targets = [(item, target) for item, target in targets if type(target) is torch.Tensor and target.is_cpu]
+    targets = [(item, target) for item, target in targets if type(target) is torch.Tensor and (target.is_cpu or target.is_cuda)]
     # Entries that share a storage, such as tied weights, may overlap.
     names: defaultdict[int, set[str]] = defaultdict(set)
     for item, target in targets:
         names[target.untyped_storage().data_ptr()].add(item.dest_index.fqn)
-    return {
-        id(item): target
-        for item, target in targets
-        if target.is_contiguous() and not (target.is_conj() or target.is_neg()) and len(names[target.untyped_storage().data_ptr()]) == 1
-    }
+    return {id(item): target for item, target in targets if is_raw(target) and len(names[target.untyped_storage().data_ptr()]) == 1}
 
 
 def _group_into_reads(extents: Iterable[_Extent]) -> list[list[_Extent]]:

@@ -8,18 +8,19 @@ import functools
 import os
 import time
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from itertools import islice
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeAlias, TypedDict, TypeVar, Unpack, overload
 
-from . import _native, _numpy
+from . import _native, _numpy, _settings
 from ._appender import Appender, check_at_least
+from ._calls import blocking, result_of, steps_of, wait
 from ._encryption import METHOD, Encryption, headers_of
 from ._handle import ObjectHandle
-from ._native import NativeClient, NativeHandle
+from ._native import NativeClient, NativeHandle, NativeUpload
 from .errors import BufferTooSmall, Error, PreconditionFailed, Unreachable
 
 if TYPE_CHECKING:
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
     # Type checkers provide this module; the standard library has Buffer only from Python 3.12.
     from typing_extensions import Buffer
 
-__all__ = ["Appended", "BatchRead", "Bucket", "Client", "ItemRead", "Listing", "ObjectInfo", "Read", "Stored", "Version"]
+__all__ = ["Appended", "BatchRead", "Bucket", "Client", "ItemRead", "Listing", "ObjectInfo", "Read", "Stored", "Upload", "Version"]
 
 META = "x-amz-meta-"
 VERSION_ID = "x-amz-version-id"
@@ -38,11 +39,18 @@ PAGE_KEYS = 1000
 BATCH_ITEMS_MAX = 1024
 # Limit of the data that put_many copies for one request.
 BATCH_COPY_BYTES_MAX = 64 << 20
+# Assumed size of an item of get_many, until the real sizes are known.
+GUESSED_ITEM_BYTES = 128 << 10
+# Items that are larger on average are faster with a GET each, because a batch copies them through a staging buffer.
+BATCH_AVERAGE_ITEM_BYTES_MAX = 1 << 20
 
 T = TypeVar("T")
 Item: TypeAlias = str | tuple[str, int | None, int | None]
 """A key, or a key with the ``start`` and ``stop`` of a range."""
-Objects: TypeAlias = "Mapping[str, Buffer | Array | DeviceArray] | Iterable[tuple[str, Buffer | Array | DeviceArray]]"
+Memory: TypeAlias = "Buffer | Array | DeviceArray | CudaArray"
+Objects: TypeAlias = "Mapping[str, Memory] | Iterable[tuple[str, Memory]]"
+ItemInto: TypeAlias = "tuple[str, Memory] | tuple[str, Memory, int | None, int | None]"
+"""A key and its destination, optionally with the ``start`` and ``stop`` of a range."""
 
 
 class PutManyOptions(TypedDict, total=False):
@@ -53,6 +61,7 @@ class PutManyOptions(TypedDict, total=False):
     only_if_absent: bool
     headers: Mapping[str, str] | None
     encryption: Encryption | None
+    etag: Literal["md5", "fast"]
 
 
 class Array(Protocol):
@@ -191,8 +200,31 @@ class Version:
     modified: datetime | None = None
 
 
+class Upload:
+    """A multipart upload, as returned by :meth:`Client.create_upload`. Its parts use space until it is completed or aborted."""
+
+    def __init__(self, native: NativeUpload) -> None:
+        self._native = native
+
+    def put_part(self, number: int, data: Memory) -> None:
+        """Stores part 1 to 10,000 from host or GPU memory. All but the last need at least 5 MiB. Threads may store different parts at once."""
+        check_at_least("number", number, 1)
+        self._native.put_part(number, _numpy.as_memory(data))
+
+    def complete(self, *, if_match: str | None = None, only_if_absent: bool = False) -> Stored:
+        """Joins the parts that were stored, in the order of their numbers."""
+        return Stored(*self._native.complete(if_match, only_if_absent))
+
+    def abort(self) -> None:
+        """Deletes the parts, trying for up to 10 seconds."""
+        self._native.abort()
+
+
 class Client:
     """A client of one cluster, for one user. It is thread-safe, and all threads share its connection.
+
+    Without an address, it configures itself like the AWS CLI, from the environment and the files in ``~/.aws``. It then asks that S3 endpoint for the
+    RDMA endpoints of all gateways, and uses HTTP while it reaches none.
 
     A client can be pickled, for example by ``multiprocessing`` or a ``DataLoader``. The copy connects with the same arguments. The pickle contains
     any keys that were passed as arguments; keys from the environment are read from it again.
@@ -201,6 +233,9 @@ class Client:
         this machine or build cannot use are skipped.
     :param http: An S3 URL, such as ``http://10.0.0.4:9000``. It is used if there are no endpoints, or while none connects within a second. Without
         it, HTTP is never used.
+    :param discover: Ask the S3 endpoint, which may then be ``https://``, for the RDMA endpoints. ``endpoints`` are used only until it responds. On by
+        default if neither ``endpoints`` nor ``http`` is given.
+    :param profile: An AWS profile, whose keys take precedence over the environment's. Otherwise ``AWS_PROFILE`` or ``default`` supplies what is missing.
     :param access_key: Defaults to ``AWS_ACCESS_KEY_ID``.
     :param secret_key: Defaults to ``AWS_SECRET_ACCESS_KEY``.
     :param session_token: For temporary credentials. Defaults to ``AWS_SESSION_TOKEN`` if the access key comes from the environment too. Credentials
@@ -249,6 +284,8 @@ class Client:
         traffic_class: int = 106,
         wire_encryption: Literal["auto", "always", "never"] = "auto",
         customer_key: bytes | None = None,
+        profile: str | None = None,
+        discover: bool | None = None,
     ) -> None:
         endpoints = [endpoints] if isinstance(endpoints, str) else list(endpoints)
         if retry_timeout is not None:
@@ -273,18 +310,19 @@ class Client:
             "wire_encryption": wire_encryption,
             "customer_key": customer_key,
         }
-        if not endpoints and http is None:
-            raise ValueError("specify at least one endpoint (verbs:…, shm:…, tcp:…) or an HTTP address (http=…)")
+        if discover is None:
+            discover = not endpoints and http is None
         for endpoint in endpoints:
             if isinstance(endpoint, str) and endpoint.lower().startswith(("http://", "https://")):
                 raise ValueError(f"invalid fabric endpoint {endpoint!r}: pass an HTTP address as Client(http={endpoint!r})")
+        settings = _settings.resolve({**self._given, "profile": profile}, discover, needs_address=http is None and (discover or not endpoints))
         self._native = NativeClient(
             endpoints,
-            http,
-            _given("access_key", access_key, "AWS_ACCESS_KEY_ID"),
-            _given("secret_key", secret_key, "AWS_SECRET_ACCESS_KEY"),
-            session_token or (None if access_key else os.environ.get("AWS_SESSION_TOKEN") or None),
-            region or os.environ.get("AWS_REGION") or os.environ.get("AWS_DEFAULT_REGION") or "us-east-1",
+            settings.http,
+            settings.access_key,
+            settings.secret_key,
+            settings.session_token,
+            settings.region,
             pool_bytes,
             zero_copy_from,
             kept_bytes,
@@ -297,7 +335,15 @@ class Client:
             traffic_class,
             wire_encryption,
             customer_key,
+            discover,
+            settings.ca_bundle,
         )
+        # These are set only when used, since a subclass's constructor may not accept them.
+        if profile:
+            self._given["profile"] = profile
+        if discover:
+            # With the endpoints, a worker can start while the S3 endpoint is down.
+            self._given.update(discover=True, http=settings.http, endpoints=self.endpoints)
         self._process = os.getpid()
         self._of_child: Client | None = None
         _CLIENTS.add(self)
@@ -328,7 +374,8 @@ class Client:
         """Returns the buckets that are visible to the user, sorted by name."""
         return [Bucket(name, _time(created)) for name, created in self._native.list_buckets()]
 
-    def put_object(
+    @blocking
+    async def put_object(
         self,
         bucket: str,
         key: str,
@@ -358,13 +405,26 @@ class Client:
         :param etag: ``fast`` asks for an ETag that is no MD5 of the data and ends in ``-1``, which saves the gateway most of its CPU time. It applies
             over RDMA only. ``md5`` leaves the choice to the gateway's option ``etag``.
         """
-        if etag not in ("md5", "fast"):
-            raise ValueError(f"etag must be 'md5' or 'fast', not {etag!r}")
         stored_headers = _stored_headers(metadata, content_type, headers, encryption)
         memory = _numpy.as_memory(data)
-        return Stored(*self._native.put(bucket, key, memory, stored_headers, if_match, only_if_absent, mode, etag == "fast"))
+        return Stored(*await result_of(self._native.put(bucket, key, memory, stored_headers, if_match, only_if_absent, mode, _is_fast(etag))))
 
-    def get_object(
+    def create_upload(
+        self,
+        bucket: str,
+        key: str,
+        *,
+        metadata: Mapping[str, str] | None = None,
+        content_type: str | None = None,
+        headers: Mapping[str, str] | None = None,
+        encryption: Encryption | None = None,
+        etag: Literal["md5", "fast"] = "md5",
+    ) -> Upload:
+        """Starts a multipart upload, with options as for :meth:`put_object`."""
+        return Upload(NativeUpload(self._native, bucket, key, _stored_headers(metadata, content_type, headers, encryption), _is_fast(etag)))
+
+    @blocking
+    async def get_object(
         self,
         bucket: str,
         key: str,
@@ -380,30 +440,39 @@ class Client:
         range raises :class:`tenfour.InvalidRequest`.
         """
 
-        def read(start: int, stop: int | None, if_match: str | None) -> bytes:
+        async def read(start: int, stop: int | None, if_match: str | None) -> bytes:
+            native = self._native.retain()
             try:
-                return self._native.get(bucket, key, start, stop, if_match, version_id)[0]
+                first, response = await result_of(native.first((bucket, key, start, stop, if_match, version_id)))
+                size = len(range(response[0])[start:stop])
+                if len(first) >= size:
+                    return first
+                return await result_of(native.rest((bucket, key, start + len(first), None, response[1], version_id), first, size))
             except PreconditionFailed:
-                if if_match or version_id:
+                if if_match:
                     raise
-            return self._get_growing(bucket, key, start, stop)
+            finally:
+                # A traceback must not keep the connection open.
+                del native
+            return await self._get_changing(bucket, key, start, stop, version_id)
 
-        return self._read_part(bucket, key, (start, stop), if_match, version_id, read)
+        return await self._read_part(bucket, key, (start, stop), if_match, version_id, read)
 
-    def _get_growing(self, bucket: str, key: str, start: int, stop: int | None) -> bytes:
-        """Reads an object that changes between any two requests, such as a busy log, with one GET into a buffer that allows for growth."""
+    async def _get_changing(self, bucket: str, key: str, start: int, stop: int | None, version_id: str | None) -> bytes:
+        """Reads an object that changed between two requests, such as a busy log, with one GET into a buffer that allows for growth."""
         for attempt in range(REPLACED_MAX + 1):
-            size_max = self.head_object(bucket, key).size + (1 << 20) * 4**attempt
+            size_max = (await self._head(bucket, key, version_id)).size + (1 << 20) * 4**attempt
             buffer = bytearray(len(range(size_max)[start:stop]))
             try:
-                count, _ = self._native.get_into(bucket, key, buffer, start, stop, None, None)
-                return bytes(memoryview(buffer)[:count])
+                response = await result_of(self._native.get_into((bucket, key, start, stop, None, version_id), buffer))
+                return bytes(memoryview(buffer)[: _to_read(response).count])
             except BufferTooSmall:
                 if attempt == REPLACED_MAX:
                     raise
         raise AssertionError("the last attempt returns or raises")
 
-    def get_object_into(
+    @blocking
+    async def get_object_into(
         self,
         bucket: str,
         key: str,
@@ -421,36 +490,36 @@ class Client:
         """
         memory = _numpy.as_memory(buffer)
 
-        def read(start: int, stop: int | None, if_match: str | None) -> Read:
-            count, response = self._native.get_into(bucket, key, memory, start, stop, if_match, version_id)
-            return Read(count, _object_info(response), response[4][0], response[5], response[6])
+        async def read(start: int, stop: int | None, if_match: str | None) -> Read:
+            return _to_read(await result_of(self._native.get_into((bucket, key, start, stop, if_match, version_id), memory)))
 
-        return self._read_part(bucket, key, (start, stop), if_match, version_id, read)
+        return await self._read_part(bucket, key, (start, stop), if_match, version_id, read)
 
-    def _read_part(
+    async def _read_part(
         self,
         bucket: str,
         key: str,
         part: tuple[int, int | None],
         if_match: str | None,
         version_id: str | None,
-        read: Callable[[int, int | None, str | None], T],
+        read: Callable[[int, int | None, str | None], Awaitable[T]],
     ) -> T:
         """Resolves negative offsets against the object's size, and reads the range from the version that had this size."""
         start, stop = part
         if start >= 0 and (stop is None or stop >= 0):
-            return read(start, stop, if_match)
+            return await read(start, stop, if_match)
         for replaced in range(REPLACED_MAX + 1):
-            info = self.head_object(bucket, key, version_id=version_id)
+            info = await self._head(bucket, key, version_id)
             first, last, _ = slice(start, stop).indices(info.size)
             try:
-                return read(first, None if stop is None else last, if_match or info.etag)
+                return await read(first, None if stop is None else last, if_match or info.etag)
             except PreconditionFailed:
                 if if_match or replaced == REPLACED_MAX:
                     raise
         raise AssertionError("the last attempt returns or raises")
 
-    def put_object_numpy(
+    @blocking
+    async def put_object_numpy(
         self,
         bucket: str,
         key: str,
@@ -469,7 +538,8 @@ class Client:
         raise ``TypeError``.
         """
         array, described = _numpy.describe(array)
-        return self.put_object(
+        return await _put_object(
+            self,
             bucket,
             key,
             _numpy.as_bytes(array),
@@ -481,7 +551,8 @@ class Client:
             encryption=encryption,
         )
 
-    def get_object_numpy(
+    @blocking
+    async def get_object_numpy(
         self, bucket: str, key: str, *, version_id: str | None = None
     ) -> numpy.ndarray[Any, Any]:
         """Returns a stored array, with its dtype, shape and order. Any other object is returned as a one-dimensional ``uint8`` array.
@@ -489,7 +560,7 @@ class Client:
         Raises ``ValueError`` if the object's metadata does not describe an array of its size.
         """
         for replaced in range(REPLACED_MAX + 1):
-            first, response = self._native.first(bucket, key, version_id)
+            first, response = await result_of(self._native.first((bucket, key, 0, None, None, version_id)))
             info = _object_info(response)
             array: numpy.ndarray[Any, Any]
             array, memory = _numpy.restore(info.metadata, info.size)
@@ -498,7 +569,7 @@ class Client:
                 return array
             try:
                 rest = memory[len(first) :]
-                self._native.get_into(bucket, key, rest, len(first), None, info.etag, version_id)
+                await result_of(self._native.get_into((bucket, key, len(first), None, info.etag, version_id), rest))
                 return array
             except PreconditionFailed:
                 if replaced == REPLACED_MAX:
@@ -509,58 +580,115 @@ class Client:
     def get_many(self, bucket: str, items: Iterable[Item], *, return_exceptions: Literal[False] = False) -> list[bytes]: ...
     @overload
     def get_many(self, bucket: str, items: Iterable[Item], *, return_exceptions: bool) -> list[bytes | Error]: ...
-    def get_many(self, bucket: str, items: Iterable[Item], *, return_exceptions: bool = False) -> list[Any]:
+    @blocking
+    async def get_many(self, bucket: str, items: Iterable[Item], *, return_exceptions: bool = False) -> list[Any]:
         """Reads any number of objects, up to 1,024 per request, and returns their bytes in order.
 
         An item is a key, or ``(key, start, stop)``; ``(key, -n, None)`` selects the last ``n`` bytes. A batch is not a snapshot: each key is read and
         authorized separately. The first failed item's error is raised, or, with ``return_exceptions``, each error takes its item's place.
         """
         results: list[bytes | Error] = []
-        for (key, start, stop), outcome in self._get_small_items(bucket, items):
-            if outcome is None:
-                try:
-                    outcome = self.get_object(bucket, key, start=start, stop=stop)
-                except Error as error:
-                    outcome = error
-            if isinstance(outcome, Error) and not return_exceptions:
-                raise _with_key(outcome, key)
-            results.append(outcome)
+        for batch in _batches(_to_ranges(items)):
+            for (key, start, stop), outcome in zip(batch, await self._get_batch(bucket, batch)):
+                if outcome is None:
+                    try:
+                        outcome = await _get_object(self, bucket, key, start=start, stop=stop)
+                    except Error as error:
+                        outcome = error
+                if isinstance(outcome, Error) and not return_exceptions:
+                    raise _with_key(outcome, key)
+                results.append(outcome)
         return results
 
     def _get_small_items(self, bucket: str, items: Iterable[Item]) -> Iterator[tuple[tuple[str, int, int | None], bytes | Error | None]]:
         """Yields each item with its result, or with ``None`` if it is too large to gain from a batch."""
         for batch in _batches(_to_ranges(items)):
-            yield from zip(batch, _native.get_many(self._native, bucket, batch))
+            yield from zip(batch, wait(self._get_batch(bucket, batch)))
 
-    def get_many_into(self, bucket: str, items: Iterable[Item], buffer: Buffer | Array | DeviceArray) -> BatchRead:
+    async def _get_batch(self, bucket: str, batch: list[tuple[str, int, int | None]]) -> list[bytes | Error | None]:
+        results: list[bytes | Error | None] = [None] * len(batch)
+        unread = list(range(len(batch)))
+        missing_bytes = 0
+        native = self._native.retain()
+        try:
+            while unread and missing_bytes <= len(unread) * BATCH_AVERAGE_ITEM_BYTES_MAX:
+                were_sizes_known = missing_bytes > 0
+                call = _native.get_many(native, bucket, [batch[index] for index in unread], missing_bytes or len(batch) * GUESSED_ITEM_BYTES)
+                outcomes, missing_bytes = await result_of(call)
+                for index, outcome in zip(unread, outcomes):
+                    if not isinstance(outcome, BufferTooSmall):
+                        results[index] = outcome
+                unread = [index for index in unread if results[index] is None]
+                # If nothing fitted in a buffer of the reported size, the objects are growing, or exceed the staging buffer's limit.
+                if not missing_bytes or (were_sizes_known and len(unread) == len(outcomes)):
+                    break
+        finally:
+            del native
+        return results
+
+    @blocking
+    async def get_many_into(self, bucket: str, items: Iterable[Item], buffer: Buffer | Array | DeviceArray) -> BatchRead:
         """Reads up to 1,024 items, as in :meth:`get_many`, into one buffer in host memory, packed without padding.
 
         An item's error is returned in its place, including :class:`tenfour.BufferTooSmall` for an item that does not fit in the rest of the buffer.
         """
-        outcomes, missing_bytes, transport = _native.get_many_into(self._native, bucket, _to_ranges(items), _numpy.as_memory(buffer))
+        outcomes, missing_bytes, transport = await result_of(_native.get_many_into(self._native, bucket, _to_ranges(items), _numpy.as_memory(buffer)))
         reads = [outcome if isinstance(outcome, Error) else ItemRead(*outcome[:3], _object_info(outcome[3])) for outcome in outcomes]
         return BatchRead(reads, missing_bytes, transport)
+
+    @overload
+    def get_each_into(self, bucket: str, items: Iterable[ItemInto], *, return_exceptions: Literal[False] = False) -> list[Read]: ...
+    @overload
+    def get_each_into(self, bucket: str, items: Iterable[ItemInto], *, return_exceptions: bool) -> list[Read | Error]: ...
+    @blocking
+    async def get_each_into(self, bucket: str, items: Iterable[ItemInto], *, return_exceptions: bool = False) -> list[Any]:
+        """Reads any number of objects, 16 at a time, each into its own buffer in host or GPU memory. It is meant for items of megabytes.
+
+        An item is ``(key, buffer)`` or ``(key, buffer, start, stop)``. Ranges and errors are as in :meth:`get_many`. The buffers must not overlap.
+        """
+        reads = [_to_range_and_memory(item) for item in items]
+        outcomes = await result_of(_native.get_each_into(self._native, bucket, reads))
+        results = [outcome if isinstance(outcome, Error) else _to_read(outcome) for outcome in outcomes]
+        return results if return_exceptions else _raise_first_error(results, (item[0] for item, _ in reads))
+
+    @blocking
+    async def exists_many(self, bucket: str, keys: Iterable[str]) -> list[bool]:
+        """Returns whether each key exists, with one request per 1,024 keys. Any other outcome, such as :class:`tenfour.AccessDenied`, is raised."""
+        keys = list(_reject_string(keys))
+        outcomes = await result_of(_native.exists_many(self._native, bucket, keys))
+        return [outcome is True for outcome in _raise_first_error(outcomes, keys)]
+
+    @blocking
+    async def delete_many(self, bucket: str, keys: Iterable[str], *, return_exceptions: bool = False) -> list[Error | None]:
+        """Deletes any number of objects, 32 at a time. Then raises the first error or, with ``return_exceptions``, returns each in its key's place."""
+        keys = list(_reject_string(keys))
+        outcomes = await result_of(_native.delete_many(self._native, bucket, keys))
+        return outcomes if return_exceptions else _raise_first_error(outcomes, keys)
 
     @overload
     def put_many(self, bucket: str, objects: Objects, *, return_exceptions: Literal[False] = False, **options: Unpack[PutManyOptions]) -> list[Stored]: ...
     @overload
     def put_many(self, bucket: str, objects: Objects, *, return_exceptions: bool, **options: Unpack[PutManyOptions]) -> list[Stored | Error]: ...
-    def put_many(self, bucket: str, objects: Objects, *, return_exceptions: bool = False, **options: Unpack[PutManyOptions]) -> list[Any]:
-        """Stores any number of objects from host memory, up to 1,024 per request. ``objects`` is a mapping of keys to data, or pairs of them.
+    @blocking
+    async def put_many(self, bucket: str, objects: Objects, *, return_exceptions: bool = False, **options: Unpack[PutManyOptions]) -> list[Any]:
+        """Stores any number of objects from host or GPU memory, up to 1,024 per request. ``objects`` is a mapping of keys to data, or pairs of them.
 
         A batch is not a transaction: each object is committed separately. The first failed object's error is raised after its request, and later
         requests are not sent. With ``return_exceptions``, each error takes its object's place instead. The results have no ``version_id``.
 
         As in a loop of :meth:`put_object`, the last of several objects with the same key wins, and an iterator may refill one buffer for each object.
         To allow for that, mutable buffers are copied unless ``objects`` is a ``dict``, a ``list`` or a ``tuple``.
+
+        Objects of more than 256 KiB, and GPU arrays, are stored with concurrent PUTs. ``etag`` applies only to these.
         """
         if unknown_options := options.keys() - PutManyOptions.__annotations__.keys():
             raise TypeError(f"put_many() got an unexpected keyword argument {min(unknown_options)!r}")
         only_if_absent = options.pop("only_if_absent", False)
+        is_fast = _is_fast(options.pop("etag", "md5"))
         headers = _stored_headers(**options)  # type: ignore[misc, call-arg, unused-ignore]
         results: list[Stored | Error] = []
         for batch in _put_batches(objects):
-            outcomes = _native.put_many(self._native, bucket, batch, headers, only_if_absent)
+            outcomes = await result_of(_native.put_many(self._native, bucket, batch, headers, only_if_absent, is_fast))
             stored = [outcome if isinstance(outcome, Error) else Stored(*outcome) for outcome in outcomes]
             results += stored if return_exceptions else _raise_first_error(stored, (key for key, _ in batch))
         return results
@@ -655,18 +783,23 @@ class Client:
             offset += len(chunk)
             yield chunk
 
-    def head_object(self, bucket: str, key: str, *, version_id: str | None = None) -> ObjectInfo:
+    @blocking
+    async def head_object(self, bucket: str, key: str, *, version_id: str | None = None) -> ObjectInfo:
         """Returns the metadata of an object, or of one of its versions."""
-        return _object_info(self._native.head(bucket, key, version_id))
+        return await self._head(bucket, key, version_id)
 
-    def delete_object(
+    async def _head(self, bucket: str, key: str, version_id: str | None) -> ObjectInfo:
+        return _object_info(await result_of(self._native.head(bucket, key, version_id)))
+
+    @blocking
+    async def delete_object(
         self, bucket: str, key: str, *, if_match: str | None = None, version_id: str | None = None
     ) -> None:
         """Deletes an object. Deleting a missing object succeeds, unless ``if_match`` is set.
 
         In a versioned bucket, this adds a delete marker and keeps the versions. With ``version_id``, it permanently deletes that version or marker.
         """
-        self._native.delete(bucket, key, if_match, version_id)
+        await result_of(self._native.delete(bucket, key, if_match, version_id))
 
     def list_objects(
         self, bucket: str, prefix: str = "", *, delimiter: str = "", start_after: str | None = None
@@ -700,6 +833,11 @@ class Client:
         """The current transport: ``verbs``, ``shm``, ``tcp`` or ``http``."""
         return self._native.transport()
 
+    @property
+    def endpoints(self) -> list[str]:
+        """The given or discovered RDMA endpoints, starting with the one last connected to."""
+        return self._native.endpoints()
+
     def counters(self) -> dict[str, int]:
         """Returns statistics on how your memory was transferred since the client was created.
 
@@ -727,6 +865,8 @@ class Client:
         self.close()
 
 
+_get_object = steps_of(Client.get_object)
+_put_object = steps_of(Client.put_object)
 _CLIENTS: weakref.WeakSet[Client] = weakref.WeakSet()
 
 
@@ -757,11 +897,10 @@ def _reconnect(client_class: type[Client], arguments: dict[str, Any]) -> Client:
             time.sleep(0.1)
 
 
-def _given(name: str, value: str | None, variable: str) -> str:
-    value = value or os.environ.get(variable)
-    if not value:
-        raise ValueError(f"{name} is required: pass it, or set {variable}")
-    return value
+def _is_fast(etag: str) -> bool:
+    if etag not in ("md5", "fast"):
+        raise ValueError(f"etag must be 'md5' or 'fast', not {etag!r}")
+    return etag == "fast"
 
 
 def _stored_headers(
@@ -797,6 +936,15 @@ def _to_range(item: tuple[str, int | None, int | None]) -> tuple[str, int, int |
     if stop is not None and (start < 0 or stop < 0):
         raise ValueError(f"invalid range {start}:{stop} of {key!r}: in a batch, only (key, -n, None) may count from the end")
     return key, start, stop
+
+
+def _to_range_and_memory(item: ItemInto) -> tuple[tuple[str, int, int | None], Any]:
+    match item:
+        case (key, buffer):
+            return (key, 0, None), _numpy.as_memory(buffer)
+        case (key, buffer, start, stop):
+            return _to_range((key, start, stop)), _numpy.as_memory(buffer)
+    raise TypeError("an item must be (key, buffer) or (key, buffer, start, stop)")
 
 
 def _batches(items: Iterable[T]) -> Iterator[list[T]]:
@@ -849,6 +997,11 @@ def _with_key(error: Error, key: str) -> Error:
 def _to_handle(native: NativeHandle) -> ObjectHandle:
     bucket, key, description = native.describe()
     return ObjectHandle(native, bucket, key, _object_info(description))
+
+
+def _to_read(response: Any) -> Read:
+    start, stop = response[4]
+    return Read(stop - start, _object_info(response), start, response[5], response[6])
 
 
 def _object_info(response: Any) -> ObjectInfo:

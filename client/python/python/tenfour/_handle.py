@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Literal, TypeAlias
 
-from ._native import NativeHandle
+from ._native import Call, NativeHandle
 from ._numpy import as_memory
 
 if TYPE_CHECKING:
     from typing_extensions import Buffer
 
-    from ._client import Array, CudaArray, DeviceArray, ObjectInfo
+    from ._client import Array, CudaArray, DeviceArray, Memory, ObjectInfo
 
 __all__ = ["ObjectHandle", "ReadMode"]
 
@@ -47,19 +48,31 @@ class ObjectHandle:
     def read(self, offset: int = 0, length: int | None = None) -> bytes:
         """Returns ``length`` bytes from ``offset``, by default all of them. Like ``os.pread``, returns fewer at the end of the object."""
         _check_range(offset, length)
-        return self._native.read(offset, length)
+        result = self._native.read(offset, length)
+        return result if isinstance(result, bytes) else result.wait()
 
     def read_into(self, offset: int, buffer: Buffer | Array | DeviceArray | CudaArray) -> int:
         """Fills a contiguous buffer or GPU array from ``offset``. Returns the number of bytes read, which is less only at the end of the object."""
         if offset < 0:
             raise ValueError(f"offset must not be negative, got {offset}")
-        return self._native.read_into(offset, as_memory(buffer))
+        result = self._native.read_into(offset, as_memory(buffer))
+        return result if isinstance(result, int) else result.wait()
+
+    def read_each_into(self, items: Iterable[tuple[int, Memory]]) -> list[int]:
+        """Like :meth:`read_into` for each ``(offset, buffer)``, 16 at a time. The buffers must not overlap. Raises the first error."""
+        return self._prepare_reads(items).wait()
+
+    def _prepare_reads(self, items: Iterable[tuple[int, Memory]]) -> Call[list[int]]:
+        reads = [(offset, as_memory(buffer)) for offset, buffer in items]
+        for offset, _ in reads:
+            _check_range(offset, None)
+        return self._native.read_each_into(reads)
 
     def view(self, offset: int = 0, length: int | None = None) -> memoryview:
         """Like :meth:`read`, but without a copy if the object is mapped. The view is read-only, and stays valid after the handle is closed."""
         _check_range(offset, length)
         mapped_range = self._native.try_view(offset, length)
-        return memoryview(self._native.read(offset, length) if mapped_range is None else mapped_range)
+        return memoryview(self.read(offset, length) if mapped_range is None else mapped_range)
 
     def close(self) -> None:
         """Releases the version. Later reads raise an error with the code ``NoSuchHandle``."""

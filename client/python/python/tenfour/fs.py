@@ -1,27 +1,23 @@
 """A file system for ``fsspec``, and so for pandas, pyarrow, zarr, dask and ``torch.save``: ``tenfour://bucket/key``.
 
->>> options = {"endpoints": "tcp:10.0.0.4:9100", "http": "http://10.0.0.4:9000"}
->>> pandas.read_parquet("tenfour://data/table.parquet", storage_options=options)
+>>> pandas.read_parquet("tenfour://data/table.parquet")
+>>> pandas.read_parquet("tenfour://data/table.parquet", storage_options={"endpoints": "tcp:10.0.0.4:9100"})
 
 Options are the arguments of :class:`tenfour.Client`. A file system can be pickled, and remains usable after a fork: each process has a client of its own.
 """
 
 from __future__ import annotations
 
-import dis
 import inspect
 import io
-import mmap
 import os
 import sys
-import tempfile
 import threading
-import traceback
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import datetime
-from typing import IO, Any
+from typing import Any
 
 from fsspec.spec import (  # type: ignore[import-not-found, import-untyped, unused-ignore]
     AbstractBufferedFile,
@@ -30,13 +26,14 @@ from fsspec.spec import (  # type: ignore[import-not-found, import-untyped, unus
 
 from ._client import Client, ObjectInfo
 from ._encryption import METHOD
+from ._reader import READ_AHEAD_BYTES, ObjectReader
+from ._writer import PART_BYTES_MIN, ObjectWriter, is_leaving_failed_block
 from .errors import AccessDenied, Error, InvalidWriteOffset, NotFound, PreconditionFailed
 
 __all__ = ["TenfourFileSystem"]
 
 OPTIONS = frozenset(inspect.signature(Client).parameters)
-# A file that is being written is buffered in memory up to this size, and then in a temporary file.
-IN_MEMORY_BYTES = 64 << 20
+COPY_BYTES = 16 << 20
 # Files have empty ranges, which S3 rejects with these codes.
 EMPTY_RANGE_CODES = ("InvalidRange", "InvalidArgument")
 Details = dict[str, Any]
@@ -57,16 +54,6 @@ def _to_file_error(path: str, error: Error) -> Exception:
     if isinstance(error, AccessDenied):
         return PermissionError(f"{path}: {error}")
     return FileExistsError(path) if isinstance(error, PreconditionFailed) else error
-
-
-def _is_leaving_failed_block() -> bool:
-    """Returns whether the caller runs inside the ``__exit__`` of a ``with`` block that raised.
-
-    Text and compression wrappers, and ``fsspec.open``, close a file without passing on the exception. That an exception is being handled is not
-    enough: a file that is closed explicitly in an ``except`` clause must be stored.
-    """
-    exit_call = dis.opmap["WITH_EXCEPT_START"]
-    return any(frame.f_code.co_code[frame.f_lasti] == exit_call for frame, _ in traceback.walk_stack(inspect.currentframe()))
 
 
 class TenfourFileSystem(AbstractFileSystem):  # type: ignore[misc, unused-ignore]
@@ -210,7 +197,7 @@ class TenfourFileSystem(AbstractFileSystem):  # type: ignore[misc, unused-ignore
         if self.isdir(path1):
             return
         with self.open(path1, "rb") as source, self.open(path2, "wb") as target:
-            while block := source.read(IN_MEMORY_BYTES):
+            while block := source.read(COPY_BYTES):
                 target.write(block)
 
     def rm_file(self, path: str) -> None:
@@ -245,77 +232,126 @@ class TenfourFileSystem(AbstractFileSystem):  # type: ignore[misc, unused-ignore
                         raise OSError(f"{path} is not empty") from error
                     raise
 
-    def _open(self, path: str, mode: str = "rb", block_size: int | None = None, **options: Any) -> File | AppendFile:
+    def _open(self, path: str, mode: str = "rb", block_size: int | None = None, **options: Any) -> ReadFile | WriteFile | AppendFile:
         if mode == "ab":
             if not options.get("autocommit", True):
                 raise NotImplementedError(f"cannot append to {path} in a transaction: an append cannot be rolled back")
             return AppendFile(self, path, block_size or "default", **options)
-        return File(self, path, mode, block_size or "default", **options)
+        if mode == "rb":
+            return ReadFile(self, path, block_size, **options)
+        return WriteFile(self, path, mode, block_size, **options)
 
 
-class File(AbstractBufferedFile):  # type: ignore[misc, unused-ignore]
-    """Reads ranges of one version of an object, or writes an object, which is stored atomically when the file is closed.
+class ReadFile(AbstractBufferedFile):  # type: ignore[misc, unused-ignore]
+    """Reads one version of an object through an :class:`tenfour.ObjectReader`, whose read-ahead replaces fsspec's cache unless ``cache_type`` is given.
 
-    Nothing is stored if the ``with`` block around the file raises.
+    In a forked child, and if the user has no handles left, it uses conditional GETs instead.
     """
 
     fs: TenfourFileSystem
-    _spool: IO[bytes]
-    _is_discarded = False
+    loc: int
+    _reader: ObjectReader | None = None
 
-    def __init__(self, *arguments: Any, **options: Any) -> None:
-        # A file that is opened while an exception is handled, such as a crash report, is not affected by that exception.
+    def __init__(self, fs: TenfourFileSystem, path: str, block_size: int | None, **options: Any) -> None:
+        self._process = os.getpid()
+        self._uses_cache = "cache_type" in options
+        bucket, key = fs._split_path(path)
+        if not key:
+            raise IsADirectoryError(path)
+        with _file_errors(path):
+            try:
+                self._reader = ObjectReader(fs.client, bucket, key, read_ahead_bytes=block_size if isinstance(block_size, int) else READ_AHEAD_BYTES)
+                self.details = _object_details(f"{bucket}/{key}", self._reader.handle.info)
+            except Error as error:
+                if error.code != "TooManyHandles":
+                    raise
+        super().__init__(fs, path, "rb", block_size or "default", **options)
+
+    def read(self, length: int | None = -1) -> Any:
+        # BufferedReader allocates the requested length, however short the file is.
+        return self._call_reader("read", -1 if length is None or not 0 <= length <= self.size else int(length))
+
+    def readinto(self, buffer: Any) -> Any:
+        return self._call_reader("readinto", buffer)
+
+    def readline(self, *size: int) -> Any:
+        return self._call_reader("readline", *size)
+
+    def _call_reader(self, method: str, *arguments: Any) -> Any:
+        if self._reader is None or self._process != os.getpid() or self._uses_cache:
+            return getattr(super(), method)(*arguments)
+        self._reader.seek(self.loc)
+        try:
+            result = getattr(self._reader, method)(*arguments)
+        except PreconditionFailed as error:
+            raise self._replaced_error() from error
+        self.loc = self._reader.tell()
+        return result
+
+    def _fetch_range(self, start: int, end: int) -> bytes:
+        try:
+            if self._reader is not None and self._process == os.getpid():
+                return self._reader.handle.read(start, max(end - start, 0))
+            return self.fs._read(*self.fs._split_path(self.path), start, end, self.details["ETag"])
+        except PreconditionFailed as error:
+            raise self._replaced_error() from error
+
+    def _replaced_error(self) -> OSError:
+        return OSError(f"{self.path} was replaced or appended to while it was read")
+
+    def close(self) -> None:
+        super().close()
+        if self.closed and self._reader is not None:
+            self._reader.close()
+
+
+class WriteFile(AbstractBufferedFile):  # type: ignore[misc, unused-ignore]
+    """Writes through an :class:`tenfour.ObjectWriter`. The object is published when the file is closed, or when its transaction ends."""
+
+    fs: TenfourFileSystem
+    loc: int
+
+    def __init__(self, fs: TenfourFileSystem, path: str, mode: str, block_size: int | None, **options: Any) -> None:
         self._earlier_exception = sys.exception()
-        super().__init__(*arguments, **options)
+        part_size: dict[str, Any] = {"part_bytes": max(block_size, PART_BYTES_MIN)} if isinstance(block_size, int) else {}
+        self._writer = ObjectWriter(fs.client, *fs._split_path(path), only_if_absent="x" in mode, **part_size)
+        super().__init__(fs, path, mode, block_size or "default", **options)
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        if kind is not None and self.writable():
+        if kind is not None:
             self.discard()
         self.close()
 
     def close(self) -> None:
-        if sys.exception() not in (None, self._earlier_exception) and self.writable() and _is_leaving_failed_block():
+        if is_leaving_failed_block(self._earlier_exception):
             self.discard()
         super().close()
 
-    def _fetch_range(self, start: int, end: int) -> bytes:
-        bucket, key = self.fs._split_path(self.path)
-        try:
-            return self.fs._read(bucket, key, start, end, self.details["ETag"])
-        except PreconditionFailed as error:
-            raise OSError(f"{self.path} was replaced or appended to while it was read") from error
-
-    def _initiate_upload(self) -> None:
-        self._spool = tempfile.SpooledTemporaryFile(IN_MEMORY_BYTES)
+    def write(self, data: Any) -> int:
+        if self.closed or self.forced:
+            raise ValueError("I/O operation on closed file")
+        with _file_errors(self.path):
+            count = self._writer.write(data)
+        self.loc += count
+        return count
 
     def _upload_chunk(self, final: bool = False) -> None:
-        self._spool.write(self.buffer.getvalue())
-        if final and self.autocommit:
-            self.commit()
+        if final:
+            with _file_errors(self.path):
+                self._writer._upload_rest()
+            if self.autocommit:
+                self.commit()
 
     def commit(self) -> None:
-        if self._is_discarded:
-            return
-        if not self.forced:
+        if not self.forced and not self._writer.closed:
             self.discard()
             raise OSError(f"{self.path} was not stored, because it was still open when its transaction ended: close it first")
-        bucket, key = self.fs._split_path(self.path)
-        size = self._spool.tell()
-        with self._spool, _file_errors(self.path):
-            if size > IN_MEMORY_BYTES:
-                self._spool.flush()
-                # The mapping is not closed here, because its RDMA registration may still be cached.
-                content = mmap.mmap(self._spool.fileno(), size, access=mmap.ACCESS_READ)
-                self.fs.client.put_object(bucket, key, content, only_if_absent="x" in self.mode)
-            else:
-                self._spool.seek(0)
-                body = self._spool.read()
-                self.fs.client.put_object(bucket, key, body, only_if_absent="x" in self.mode)
+        with _file_errors(self.path):
+            self._writer.close()
 
     def discard(self) -> None:
-        self._is_discarded = self.closed = True
-        if hasattr(self, "_spool"):
-            self._spool.close()
+        self.closed = True
+        self._writer.abort()
 
 
 class AppendFile(AbstractBufferedFile):  # type: ignore[misc, unused-ignore]

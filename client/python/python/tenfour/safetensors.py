@@ -1,5 +1,6 @@
-"""Loads safetensors files through a handle, tensor by tensor. The ``safetensors`` package is not needed.
+"""Loads safetensors files and sharded models through handles. The ``safetensors`` package is not needed.
 
+>>> weights = tenfour.safetensors.load_model(client, "models", "llama", framework="pt")
 >>> with tenfour.safetensors.safe_open(client, "models", "model.safetensors", framework="pt") as model:
 ...     embeddings = model.get_tensor("embeddings.weight")
 
@@ -12,17 +13,25 @@ from __future__ import annotations
 import importlib
 import json
 import math
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from itertools import chain, islice
 from typing import Any, Literal, TypeAlias
 
 from . import _numpy
 from ._client import Client
 from ._handle import ObjectHandle
+from ._slices import Index, plan_reads, to_ranges
+from ._transfers import Job, run_jobs, wait_for_stream
+from .errors import NotFound
 
-__all__ = ["SafetensorsFile", "TensorInfo", "load_file", "safe_open"]
+__all__ = ["SafetensorsFile", "SafetensorsModel", "TensorInfo", "load_file", "load_model", "open_model", "safe_open"]
 
 Framework: TypeAlias = Literal["np", "numpy", "pt", "torch"]
 
+SINGLE_FILE_NAME = "model.safetensors"
+INDEX_NAME = "model.safetensors.index.json"
+THREADS = 16
 LENGTH_BYTES = 8
 # The format's own limit.
 HEADER_BYTES_MAX = 100_000_000
@@ -57,6 +66,15 @@ class TensorInfo:
     """Position of the tensor's data in the object."""
     size: int
     """Length of the data in bytes."""
+
+    def shard(self, dimension: int, rank: int, world_size: int) -> tuple[slice, ...]:
+        """Returns the index of a rank's part for tensor parallelism. As with ``torch.chunk``, the last parts are shorter if the split is uneven."""
+        if not (0 <= rank < world_size and -len(self.shape) <= dimension < len(self.shape)):
+            raise ValueError(f"cannot split dimension {dimension} of the shape {self.shape} for rank {rank} of {world_size}")
+        length = -(-self.shape[dimension] // world_size)
+        index = [slice(None)] * len(self.shape)
+        index[dimension] = slice(rank * length, (rank + 1) * length)
+        return tuple(index)
 
 
 class SafetensorsFile:
@@ -93,21 +111,32 @@ class SafetensorsFile:
 
     def get_tensor(self, name: str, *, rows: slice | None = None) -> Any:
         """Reads a tensor into new memory. ``rows`` selects a contiguous range of the first dimension, such as one rank's shard."""
-        info = self.info(name) if rows is None else _select_rows(self.info(name), rows)
+        return self.get_tensors([name], slices=None if rows is None else {name: rows})[name]
+
+    def get_tensors(self, names: Iterable[str] | None = None, *, slices: Mapping[str, Index] | None = None, threads: int = THREADS) -> dict[str, Any]:
+        """Reads many tensors at once, as :meth:`SafetensorsModel.get_tensors` does."""
+        return _read_tensors({name: self for name in _select(names, self._tensors)}, slices or {}, threads)
+
+    def _plan_read(self, name: str, index: Index) -> tuple[Any, Iterable[Job[object]]]:
+        """Returns a new tensor, and the jobs that fill it."""
+        info = self.info(name)
+        ranges = to_ranges(info.shape, index)
+        shape = tuple(map(len, ranges))
         dtype_name = DTYPES[info.dtype][1]
         if dtype_name is None:
             raise TypeError(f"tensor {name!r} has the packed dtype {info.dtype}: read its bytes with read_into")
-        if not self._uses_torch:
-            array = _numpy.numpy().empty(info.shape, _numpy_dtype(dtype_name))
-            self.handle.read_into(info.offset, _numpy.as_bytes(array))
-            return array
-        torch = importlib.import_module("torch")
-        device = torch.device(self._device)
-        # The client reads into host and CUDA memory. Other devices get a copy.
-        tensor = torch.empty(info.shape, dtype=getattr(torch, dtype_name), device=device if device.type == "cuda" else "cpu")
-        if info.size:
-            self.handle.read_into(info.offset, tensor.reshape(-1).view(torch.uint8))
-        return tensor.to(device)
+        if self._uses_torch:
+            torch = importlib.import_module("torch")
+            device = torch.device(self._device)
+            # The client reads into host and CUDA memory. Other devices get a copy.
+            tensor = torch.empty(shape, dtype=getattr(torch, dtype_name), device=device if device.type == "cuda" else "cpu")
+            wait_for_stream(tensor)
+        else:
+            tensor = _numpy.numpy().empty(shape, _numpy_dtype(dtype_name))
+        if 0 in shape:
+            return tensor, ()
+        target = _numpy.as_memory(tensor.view(-1).view(torch.uint8)) if self._uses_torch else _numpy.as_bytes(tensor)
+        return tensor, plan_reads(self.handle, info.offset, (*info.shape, tensor.itemsize), [*ranges, range(tensor.itemsize)], target)
 
     def read_into(self, name: str, buffer: Any) -> None:
         """Reads a tensor into an existing array or GPU array of its dtype and shape, or its bytes into a buffer or flat ``uint8`` array of its size."""
@@ -136,6 +165,47 @@ class SafetensorsFile:
         self.close()
 
 
+class SafetensorsModel:
+    """The tensors of a model in any number of files, as returned by :func:`open_model`. Closing it closes the files."""
+
+    def __init__(self, files_by_tensor: Mapping[str, SafetensorsFile]) -> None:
+        self._files = files_by_tensor
+
+    def keys(self) -> list[str]:
+        """Returns the tensors' names, sorted."""
+        return sorted(self._files)
+
+    def info(self, name: str) -> TensorInfo:
+        """Raises ``KeyError`` if there is no such tensor."""
+        return self._files[name].info(name)
+
+    def get_tensor(self, name: str, *, rows: slice | None = None) -> Any:
+        """See :meth:`SafetensorsFile.get_tensor`."""
+        return self._files[name].get_tensor(name, rows=rows)
+
+    def get_tensors(self, names: Iterable[str] | None = None, *, slices: Mapping[str, Index] | None = None, threads: int = THREADS) -> dict[str, Any]:
+        """Reads tensors into new, contiguous memory, with up to ``threads`` concurrent reads.
+
+        :param names: Defaults to all tensors.
+        :param slices: For some of these tensors, the part to read: a result of :meth:`TensorInfo.shard`, or slices such as ``numpy.s_[:, 0:512]``.
+        """
+        return _read_tensors({name: self._files[name] for name in _select(names, self._files)}, slices or {}, threads)
+
+    def read_into(self, name: str, buffer: Any) -> None:
+        """See :meth:`SafetensorsFile.read_into`."""
+        self._files[name].read_into(name, buffer)
+
+    def close(self) -> None:
+        for file in set(self._files.values()):
+            file.close()
+
+    def __enter__(self) -> SafetensorsModel:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
 def safe_open(
     client: Client, bucket: str, key: str, framework: Framework = "numpy", device: Any = "cpu", *, version_id: str | None = None, one_sided: bool = False
 ) -> SafetensorsFile:
@@ -153,7 +223,85 @@ def load_file(
 ) -> dict[str, Any]:
     """Reads all tensors of a safetensors file."""
     with safe_open(client, bucket, key, framework, device, version_id=version_id, one_sided=one_sided) as file:
-        return {name: file.get_tensor(name) for name in file.offset_keys()}
+        return file.get_tensors()
+
+
+def open_model(client: Client, bucket: str, key: str, framework: Framework = "numpy", device: Any = "cpu", *, one_sided: bool = False) -> SafetensorsModel:
+    """Opens all files of a model. Raises ``ValueError`` if its index is invalid, or lists a tensor that its file lacks.
+
+    :param key: An index (``*.json``), a single file (``*.safetensors``), or a directory with ``model.safetensors.index.json`` or ``model.safetensors``.
+    """
+    if not key.endswith((".json", ".safetensors")):
+        key = _find_model(client, bucket, key.rstrip("/") + "/" if key else "")
+    if key.endswith(".safetensors"):
+        file = safe_open(client, bucket, key, framework, device, one_sided=one_sided)
+        return SafetensorsModel(dict.fromkeys(file.offset_keys(), file))
+    file_keys = _read_index(client, bucket, key)
+    handles = client.open_many(bucket, sorted(set(file_keys.values())), one_sided=one_sided)
+    try:
+        files = {handle.key: SafetensorsFile(handle, framework, device) for handle in handles}
+        for name, file_key in file_keys.items():
+            if name not in files[file_key]._tensors:
+                raise ValueError(f"the index {key!r} lists the tensor {name!r:.200} in {file_key!r}, which does not have it")
+        return SafetensorsModel({name: files[file_key] for name, file_key in file_keys.items()})
+    except BaseException:
+        for handle in handles:
+            handle.close()
+        raise
+
+
+def load_model(client: Client, bucket: str, key: str, framework: Framework = "numpy", device: Any = "cpu", *, one_sided: bool = False) -> dict[str, Any]:
+    """Reads all tensors of a model. The arguments are those of :func:`open_model`."""
+    with open_model(client, bucket, key, framework, device, one_sided=one_sided) as model:
+        return model.get_tensors()
+
+
+def _find_model(client: Client, bucket: str, prefix: str) -> str:
+    for name in INDEX_NAME, SINGLE_FILE_NAME:
+        try:
+            client.head_object(bucket, prefix + name)
+            return prefix + name
+        except NotFound as error:
+            code = error.code
+    raise NotFound(f"no model: found neither {prefix + INDEX_NAME!r} nor {prefix + SINGLE_FILE_NAME!r} in the bucket {bucket!r}", code)
+
+
+def _read_index(client: Client, bucket: str, key: str) -> dict[str, str]:
+    """Returns the key of each tensor's file."""
+    try:
+        index = json.loads(client.get_object(bucket, key, stop=HEADER_BYTES_MAX))
+    except (ValueError, RecursionError) as error:
+        raise ValueError(f"{key!r} is not a valid safetensors index: {error}") from error
+    match index:
+        case {"weight_map": dict(paths)} if all(isinstance(path, str) and not {"", ".."} & set(path.split("/")) for path in paths.values()):
+            return {name: key[: key.rfind("/") + 1] + path for name, path in paths.items()}
+    raise ValueError(f"{key!r} is not a valid safetensors index: its weight_map must map names to files in or below its directory")
+
+
+def _select(names: Iterable[str] | None, all_names: Iterable[str]) -> Iterable[str]:
+    if isinstance(names, str):
+        raise TypeError("expected a list of names, not a single string")
+    return all_names if names is None else names
+
+
+def _read_tensors(files: Mapping[str, SafetensorsFile], slices: Mapping[str, Index], threads: int) -> dict[str, Any]:
+    if unknown_names := slices.keys() - files.keys():
+        raise KeyError(f"there is a slice for {min(unknown_names)!r}, which is not among the tensors to read")
+    tensors: dict[str, Any] = {}
+
+    def plan() -> Iterator[Job[object]]:
+        for name, file in files.items():
+            tensors[name], reads = file._plan_read(name, slices.get(name, ...))
+            yield from reads
+
+    jobs = plan()
+    first_jobs = list(islice(jobs, 2))
+    if len(first_jobs) == 1:
+        # Starting a thread takes longer than a small read.
+        first_jobs[0][1]()
+    else:
+        run_jobs(threads, chain(first_jobs, jobs))
+    return {name: tensors.pop(name).to(file._device) if file._uses_torch else tensors[name] for name, file in files.items()}
 
 
 def _numpy_dtype(name: str) -> Any:
@@ -164,16 +312,6 @@ def _numpy_dtype(name: str) -> Any:
         return np.dtype(getattr(importlib.import_module("ml_dtypes"), name))
     except ModuleNotFoundError as error:
         raise TypeError(f"NumPy has no dtype {name}: pip install ml_dtypes, or pass framework='pt'") from error
-
-
-def _select_rows(info: TensorInfo, rows: slice) -> TensorInfo:
-    if not isinstance(rows, slice):
-        raise TypeError(f"rows must be a slice, not {type(rows).__name__}")
-    if not info.shape or rows.step not in (None, 1):
-        raise ValueError(f"cannot select {rows} of a tensor of shape {info.shape}: rows must be a contiguous range of the first dimension")
-    selected = range(info.shape[0])[rows]
-    row_bytes = info.size // max(info.shape[0], 1)
-    return TensorInfo(info.dtype, (len(selected), *info.shape[1:]), info.offset + selected.start * row_bytes, len(selected) * row_bytes)
 
 
 def _read_header(handle: ObjectHandle) -> tuple[dict[str, str] | None, dict[str, TensorInfo]]:

@@ -130,7 +130,7 @@ impl Client {
 }
 
 impl GetItem {
-    fn to_get_options(&self) -> GetOptions {
+    pub(super) fn to_get_options(&self) -> GetOptions {
         GetOptions {
             range: self.range,
             ..GetOptions::default()

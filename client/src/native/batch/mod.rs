@@ -7,7 +7,9 @@
 //! Over HTTP, or if the gateway is too old to support batches, the client sends one request per
 //! item.
 
+mod each;
 mod get;
+mod lookup;
 mod put;
 
 use super::Client;
@@ -21,6 +23,7 @@ use tenfour_rdma::Frozen;
 use tenfour_types::native::suffixes::PROBE_BUCKET_NAME;
 use tenfour_types::native::{Capabilities, ObjectInfo, Operation, Range, Read, Response};
 
+pub use each::{Destination, Source};
 pub use tenfour_types::native::batch::{BATCH_ITEMS_MAX, BUFFER_TOO_SMALL};
 
 /// Maximum number of requests in flight when a batch's items are sent individually.

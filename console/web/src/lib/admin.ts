@@ -165,6 +165,8 @@ export interface Usage {
 export interface Bucket {
   name: string;
   created_ms: number;
+  /** Set only for a cache bucket. */
+  cache_expire_after_s?: number | null;
   /** Null unless the user owns the bucket or has `tenfour:GetCluster`. */
   usage: Usage | null;
 }

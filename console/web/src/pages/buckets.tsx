@@ -1,7 +1,7 @@
 // The list of buckets, with their usage.
 import { useState } from "preact/hooks";
 import { type Bucket, listBuckets } from "../lib/admin.ts";
-import { formatBytes, formatCount, formatDateTime } from "../lib/format.ts";
+import { formatBytes, formatCount, formatDateTime, formatDuration } from "../lib/format.ts";
 import { href, navigate } from "../lib/route.ts";
 import { createBucket } from "../lib/settings.ts";
 import { BY_NAME } from "../lib/sort.ts";
@@ -70,6 +70,10 @@ export function BucketList({ currentUser }: PageProps) {
             cell: ({ usage }) => (usage ? formatCount(usage.objects) : "–"),
           },
           hasUsage && { label: "Size", sortBy: "size", class: "number", cell: describeSize },
+          pages.items.some((bucket) => bucket.cache_expire_after_s) && {
+            label: "Cache expiry",
+            cell: ({ cache_expire_after_s: seconds }) => (seconds ? formatDuration(seconds) : "–"),
+          },
           {
             label: "Created",
             sortBy: "created",

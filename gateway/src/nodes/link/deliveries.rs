@@ -16,6 +16,7 @@ use std::sync::atomic::Ordering;
 use tenfour_rdma::AdvertisedEndpoint;
 use tenfour_types::Wire;
 use tenfour_types::direct::{DeliveryError, DirectReadSupport};
+use tenfour_types::flow::Flow;
 use tenfour_types::shard_service::ToNode;
 use tokio::time::{Instant, timeout_at};
 
@@ -83,6 +84,7 @@ impl Link {
     /// Sends a message to which the node responds with `Delivered`, and returns its request id.
     pub(crate) fn send_delivery_request(
         &self,
+        flow: Flow,
         make_message: impl FnOnce(u32) -> ToNode,
         inbox: &Arc<Inbox<DeliveryResponse>>,
         tag: usize,
@@ -106,7 +108,7 @@ impl Link {
             request_table.deliveries_by_id.insert(request_id, delivery);
             request_id
         };
-        let message = Bytes::from(make_message(request_id).to_bytes());
+        let message = Bytes::from(flow.label_message(make_message(request_id).to_bytes()));
         let is_posted = matches!(
             self.connection.post_send(message).now_or_never(),
             Some(Ok(_))

@@ -34,6 +34,7 @@ pub use splitting::{
     SplitStatus,
 };
 
+use super::endpoints::GatewayEndpoints;
 use super::handles::HandleUsage;
 use crate::api::backup::{
     BACKUP_LEASE_HOLDER, BackupCatalog, BackupInfo, BackupSeries, FinishedBackup,
@@ -362,6 +363,14 @@ pub enum ClusterCommand {
     ChangeJobs {
         change: JobChange,
     },
+    /// Sets a cache bucket's expiry, or with `None` makes the bucket an ordinary one.
+    SetCache {
+        bucket: BucketId,
+        expire_after_s: Option<std::num::NonZeroU32>,
+        /// Needed to turn an ordinary bucket into a cache or back: the `CloseBucket` attempt during
+        /// which all groups found it empty. The bucket is then reopened under a new id.
+        deletion_attempt: Option<u64>,
+    },
 }
 
 /// The reply to a [`ClusterCommand`].
@@ -535,6 +544,13 @@ pub enum ClusterQuery {
         reporter: Reporter,
         reports: JobReports,
     },
+    /// Like `ReportHandles`, this reads nothing.
+    ReportEndpoints {
+        gateway: String,
+        endpoints: GatewayEndpoints,
+    },
+    /// The recent `ReportEndpoints`, by gateway name.
+    Endpoints,
 }
 
 /// The response to a [`ClusterQuery`].
@@ -590,6 +606,8 @@ pub enum ClusterResponse {
         clock_offset_ms: Option<i64>,
     },
     JobSettings(JobSettings),
+    EndpointsReported,
+    Endpoints(BTreeMap<String, GatewayEndpoints>),
 }
 
 /// The operator's limits on placement group slot moves that are not caused by data loss.

@@ -41,6 +41,7 @@ pub use versions::{
 };
 
 use serde::{Deserialize, Serialize};
+use std::num::NonZeroU32;
 use tenfour_types::{
     Attributes, BucketId, Checksum, ChecksumKind, CommandId, ConfigVersion, DiskId, ETag,
     Encryption, Epoch, Extent, Headers, LeaseId, Manifest, MetaGroupId, ObjectKey, PartRef,
@@ -362,6 +363,9 @@ pub enum IndexCommand {
     /// Records that the object has been merged as it was listed, with the new `merged_below`. It
     /// leaves the queue unless it has grown since.
     RecordMerge(UnmergedObject),
+    /// Removes a batch of a cache bucket's expired objects and uploads, and of the objects beyond its
+    /// quota. Sent by the group's leader.
+    TrimCache { bucket: BucketId },
 }
 
 /// An encrypted copy of a version's data. Its shards are durable, but no metadata refers to them
@@ -467,6 +471,14 @@ pub enum Fence {
         key_slot_owners: Vec<MetaGroupId>,
         config_version: ConfigVersion,
     },
+    /// The limits of a cache bucket. Each group derives its share of the quota from its key slots.
+    CacheLimits {
+        bucket: BucketId,
+        expire_after_s: NonZeroU32,
+        quota: QuotaShare,
+    },
+    /// Names the lease that holds data for the newest backup. It does not hold cached data.
+    BackupLease(LeaseId),
 }
 
 /// Maximum number of slot moves per fence. This keeps the fence's Raft entry far below the size
@@ -749,6 +761,10 @@ pub enum IndexQuery {
         key: ObjectKey,
         size: u64,
     },
+    /// Up to [`STRIPES_MAX`] stripes that cache buckets have freed, from the position `start` on.
+    /// Only a hint for garbage collection: old entries are dropped, and another group may still
+    /// need a stripe.
+    FreedCacheStripes { start: u64 },
 }
 
 /// Selects stripe rows through the secondary index, without a full scan.

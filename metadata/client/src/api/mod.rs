@@ -9,6 +9,7 @@ pub mod backup;
 pub mod cluster;
 mod compat;
 mod delta;
+pub mod endpoints;
 pub mod handles;
 pub mod index;
 pub mod jobs;

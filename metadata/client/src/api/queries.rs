@@ -6,11 +6,13 @@
 
 use super::backup::{BackupCatalog, BackupSeries as Series};
 use super::cluster::{self, ClusterStatus, GroupLocations, RebalanceStatus, SplitStatus};
+use super::endpoints::GatewayEndpoints;
 use super::index::replication::{BucketBacklog, TaskPage, TaskState};
 use super::index::{self, ListVersionsRequest, StripePage, StripeSelector};
 use super::jobs::{JobReports, JobSettings};
 use super::links::{LinkReport, Reporter};
 use super::{ClusterQuery, ClusterResponse, IndexQuery, IndexResponse, ListRequest};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use tenfour_placement::ClusterMap;
 use tenfour_types::{
@@ -94,6 +96,8 @@ queries! { ClusterQuery, ClusterResponse;
         -> Option<i64>: LinksReported { clock_offset_ms } => clock_offset_ms;
     ReportJobs { reporter: Reporter, reports: JobReports }
         -> JobSettings: JobSettings(settings) => settings;
+    ReportEndpoints { gateway: String, endpoints: GatewayEndpoints } -> (): EndpointsReported => ();
+    Endpoints -> BTreeMap<String, GatewayEndpoints>: Endpoints(gateways) => gateways;
 }
 
 queries! { IndexQuery, IndexResponse;
@@ -126,4 +130,5 @@ queries! { IndexQuery, IndexResponse;
     ImportProgress { bucket: BucketId } -> Option<Box<index::ImportProgress>>: ImportProgress(progress) => progress;
     Chunks { bucket: BucketId, key: ObjectKey, version_command_id: CommandId, offset: u64 } -> Vec<index::Chunk>: Chunks(chunks) => chunks;
     Unmerged { start: Option<CommandId> } -> index::UnmergedPage: Unmerged(page) => page;
+    FreedCacheStripes { start: u64 } -> (Vec<StripeId>, u64): FreedCacheStripes { stripes, next_start } => (stripes, next_start);
 }

@@ -71,7 +71,7 @@ fn depends_on_key_ownership(query: &IndexQuery) -> bool {
 }
 
 /// Returns the key that a command is about, if any.
-fn command_key(command: &IndexCommand) -> Option<(BucketId, &ObjectKey)> {
+pub fn command_key(command: &IndexCommand) -> Option<(BucketId, &ObjectKey)> {
     match command {
         IndexCommand::PutObject { bucket, key, .. }
         | IndexCommand::DeleteObject { bucket, key, .. }

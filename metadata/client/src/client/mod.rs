@@ -8,6 +8,7 @@
 //! A command whose outcome is unknown at the deadline is reported as
 //! [`MetadataError::OutcomeUnknown`], never as failed.
 
+mod cache;
 mod config;
 mod export;
 mod follow;
@@ -29,6 +30,7 @@ mod time;
 
 pub use config::ConfigScope;
 pub use export::{GroupExport, GroupLogIndexes};
+pub use groups::command_key;
 pub use join::{JoinError, JoinResponse, request_join};
 pub use lease::{CommandTicket, Lease, ReadTicket, StripeTicket};
 pub use members::FlushWait;

@@ -5,11 +5,13 @@
 //! - `balancer` balances shards across disks.
 //! - `fences` forwards cluster configuration changes to the other groups.
 //! - `backfill` fills in derived data that older releases did not write.
+//! - `caches` expires the objects of cache buckets.
 //! - `time` commits the cluster's clock.
 //! - `joint_consensus` completes interrupted membership changes.
 
 pub(super) mod backfill;
 pub(super) mod balancer;
+pub(super) mod caches;
 pub(super) mod detector;
 pub(super) mod fences;
 pub(super) mod joint_consensus;

@@ -143,6 +143,7 @@ fn is_time_needed(config: &Config) -> bool {
         .range(ENCRYPTION_KEY_PREFIX.to_owned()..)
         .take_while(|(name, _)| name.starts_with(ENCRYPTION_KEY_PREFIX));
     is_used_by_any_bucket(BucketSettings::OBJECT_LOCK_DOCUMENT_NAME)
+        || is_used_by_any_bucket(BucketSettings::CACHE_DOCUMENT_NAME)
         || is_used_by_any_bucket("lifecycle")
         || is_used_by_any_bucket("replication")
         || key_documents.any(|(_, text)| text.contains(SCHEDULED_KEY_DELETION_FIELD))

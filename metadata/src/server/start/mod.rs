@@ -16,7 +16,7 @@ use crate::server::cluster::ClusterGroupState;
 use crate::server::groups::HostedGroups;
 use crate::server::leader::detector::HeartbeatTimeouts;
 use crate::server::leader::joint_consensus::JointConsensusMonitor;
-use crate::server::leader::{backfill, balancer, detector, fences, time};
+use crate::server::leader::{backfill, balancer, caches, detector, fences, time};
 use crate::server::service::export::ActiveExports;
 use crate::server::service::peers::IncomingSnapshots;
 use crate::server::splits::{self, GroupFactory};
@@ -326,6 +326,10 @@ async fn try_start_replica(
     tasks.spawn(with_panic_guard(
         "bootstrap marker writer",
         Box::pin(marker_task),
+    ));
+    tasks.spawn(with_panic_guard(
+        "cache expiry",
+        Box::pin(caches::trim_caches(Arc::clone(&core))),
     ));
     fences::spawn_fence_drivers(&core, &mut tasks);
     backfill::spawn_backfills(&core, &mut tasks);

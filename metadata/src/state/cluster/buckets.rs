@@ -18,6 +18,7 @@ use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Space, Table, TableError};
 use serde::{Deserialize, Serialize};
+use std::num::NonZeroU32;
 use tenfour_metadata_client::api::cluster::{
     Bucket, BucketChange, BucketSettings, BucketState, ClusterRejection, ClusterReply,
     ClusterSuccess, ConfigKey, Quota,
@@ -157,11 +158,8 @@ pub(super) fn remove_or_reopen(
         return Ok(Err(ClusterRejection::DeletionAttemptSuperseded));
     }
     if is_empty {
-        unindex_and_uncount_bucket(txn, &row.bucket)?;
+        retire_id(txn, &row.bucket)?;
         txn.remove_entry(ConfigKey::Bucket(row.bucket.name))?;
-        settings::save_settings(txn, bucket_id, &BucketSettings::default())?;
-        shares::remove_quota_revision(txn, bucket_id);
-        txn.append_fence(&Fence::BucketRemoved(bucket_id))?;
     } else {
         row.bucket.state = BucketState::Open;
         save_bucket_row(txn, &row)?;
@@ -169,6 +167,51 @@ pub(super) fn remove_or_reopen(
     }
     txn.bump_config_version()?;
     Ok(Ok(ClusterSuccess::Done))
+}
+
+/// Removes everything that is stored under an empty bucket's id.
+fn retire_id(txn: &mut ClusterTxn<'_>, bucket: &Bucket) -> Result<(), TableError> {
+    unindex_and_uncount_bucket(txn, bucket)?;
+    settings::save_settings(txn, bucket.id, &BucketSettings::default())?;
+    shares::remove_quota_revision(txn, bucket.id);
+    txn.append_fence(&Fence::BucketRemoved(bucket.id))
+}
+
+pub(super) fn set_cache(
+    txn: &mut ClusterTxn<'_>,
+    bucket_id: BucketId,
+    expire_after_s: Option<NonZeroU32>,
+    deletion_attempt: Option<u64>,
+) -> Result<ClusterReply, TableError> {
+    let Some(mut row) = find_by_id(txn, bucket_id)? else {
+        return Ok(Err(ClusterRejection::NoSuchBucket));
+    };
+    let mut new_settings = settings::load_settings(txn.table, bucket_id)?;
+    let name = BucketSettings::CACHE_DOCUMENT_NAME;
+    match expire_after_s {
+        Some(_) if !new_settings.allows_cache() => return Ok(Err(ClusterRejection::CacheConflict)),
+        Some(seconds) => new_settings
+            .documents
+            .insert(name.to_owned(), seconds.to_string()),
+        None => new_settings.documents.remove(name),
+    };
+    if bucket_id.is_cache() == expire_after_s.is_some() {
+        settings::save_settings(txn, bucket_id, &new_settings)?;
+    } else {
+        if row.bucket.state != BucketState::Closing || deletion_attempt != Some(row.closing_round) {
+            return Ok(Err(ClusterRejection::DeletionAttemptSuperseded));
+        }
+        retire_id(txn, &row.bucket)?;
+        txn.counters.last_bucket_id += 1;
+        let cache_bit = expire_after_s.map_or(0, |_| BucketId::CACHE_BIT);
+        row.bucket.id = BucketId(txn.counters.last_bucket_id | cache_bit);
+        row.bucket.state = BucketState::Open;
+        save_bucket_row(txn, &row)?;
+        settings::save_settings(txn, row.bucket.id, &new_settings)?;
+        index_and_count_bucket(txn, &row.bucket)?;
+    }
+    txn.bump_config_version()?;
+    Ok(Ok(ClusterSuccess::Bucket(row.bucket)))
 }
 
 /// Transfers a removed user's buckets to another user, so that a later user with the same access

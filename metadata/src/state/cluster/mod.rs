@@ -10,6 +10,7 @@
 mod backups;
 mod bootstrap_mark;
 mod buckets;
+mod caches;
 mod config;
 mod entries;
 mod fences;
@@ -281,6 +282,11 @@ impl<'a> ClusterTxn<'a> {
                 deletion_attempt,
                 is_empty,
             } => buckets::remove_or_reopen(self, *bucket, *deletion_attempt, *is_empty),
+            ClusterCommand::SetCache {
+                bucket,
+                expire_after_s,
+                deletion_attempt,
+            } => buckets::set_cache(self, *bucket, *expire_after_s, *deletion_attempt),
             ClusterCommand::PutUser { user } => self.put_user(user),
             ClusterCommand::RemoveUser { access_key } => self.remove_user(access_key),
             ClusterCommand::GrantLease { holder } => self.grant_lease(holder),
@@ -440,6 +446,7 @@ impl<'a> ClusterTxn<'a> {
         let key = keys::state_with_number(tag::LEASE_HOLDER, lease_id.0);
         rows::put(self.table, Space::State, key, &holder_name)?;
         self.append_fence(&Fence::LeaseGranted(lease_id))?;
+        caches::announce_if_backup_lease(self, holder_name, lease_id)?;
         Ok(Ok(ClusterSuccess::Lease(lease_id)))
     }
 

@@ -1,8 +1,8 @@
 //! Stores bucket settings and the cluster time. A bucket has a settings row only if its settings
 //! differ from the defaults. The row is deleted with the bucket.
 
-use super::ClusterTxn;
 use super::owners::{self, OwnerUsage};
+use super::{ClusterTxn, caches};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{ScanControl, Space, Table, TableError};
@@ -37,6 +37,7 @@ pub(super) fn save_settings(
     bucket_id: BucketId,
     settings: &BucketSettings,
 ) -> Result<(), TableError> {
+    caches::announce_limits(txn, bucket_id, settings)?;
     let row = Some(settings).filter(|settings| **settings != BucketSettings::default());
     txn.set_entry(ConfigKey::Settings(bucket_id), row)
 }
@@ -49,6 +50,12 @@ pub(super) fn check_settings_change(
     old_settings: Option<&BucketSettings>,
     new_settings: &BucketSettings,
 ) -> Result<Result<(), ClusterRejection>, TableError> {
+    let cache_expiry_s = old_settings.and_then(BucketSettings::cache_expiry_s);
+    if new_settings.cache_expiry_s() != cache_expiry_s
+        || (cache_expiry_s.is_some() && !new_settings.allows_cache())
+    {
+        return Ok(Err(ClusterRejection::CacheConflict));
+    }
     if !txn.tracks_config_entries()
         && total_document_bytes(new_settings) > LEGACY_BUCKET_SETTINGS_BYTES_MAX
     {

@@ -1,8 +1,12 @@
 //! Applies fences and watermarks to a metadata group that stores objects. Neither ever moves the
 //! group's state backwards.
 
+use super::cache_release::CacheReleaseHead;
 use super::release::{advance_release_floor, queue_release};
-use super::{ObjectGroupTxn, dates, load_lease_row, malformed, pins, reject, slots, split, usage};
+use super::{
+    ObjectGroupTxn, cache, cache_index, dates, load_lease_row, malformed, pins, reject, slots,
+    split, usage,
+};
 use crate::state::keys::{self, tag};
 use crate::state::rows::{self, BucketClosedState, LeaseRow, ReleaseItem};
 use crate::table::{ScanControl, Space, TableError};
@@ -125,6 +129,18 @@ pub(super) fn apply(
                 &BucketClosedState::Removed,
             )?;
             usage::set_quota_share(txn, *bucket_id, 0, &[])?;
+            if bucket_id.is_cache() {
+                txn.table
+                    .remove(Space::State, &cache_index::bucket_key(*bucket_id));
+            }
+        }
+        Fence::CacheLimits {
+            bucket,
+            expire_after_s,
+            quota,
+        } => cache::set_limits(txn.table, *bucket, *expire_after_s, *quota)?,
+        Fence::BackupLease(lease_id) => {
+            CacheReleaseHead::update(txn.table, |head| head.backup_lease = Some(*lease_id))?;
         }
         Fence::QuotaShares {
             bucket,

@@ -2,7 +2,7 @@
 //! change.
 
 use super::chunks::{self, AppendState};
-use super::release::queue_release;
+use super::release::queue_data_release;
 use super::versions::{self, BucketAndKey};
 use super::{ObjectGroupTxn, check_bucket_and_key, reject, slots, stripes};
 use crate::state::keys::{self, tag};
@@ -129,8 +129,9 @@ pub(super) fn replace_chunks(
     )?;
     // The old extents stay readable until reads that started earlier have finished.
     for (item_number, extents) in (0..=u8::MAX).zip(old_extents.chunks(EXTENTS_PER_RELEASE_ITEM)) {
-        queue_release(
+        queue_data_release(
             txn,
+            bucket_and_key.0,
             command_id,
             item_number,
             ReleaseItem::Extents(extents.to_vec()),

@@ -33,6 +33,9 @@
 //! - A change to a replication task names the revision or attempt that it applies to.
 
 mod append;
+mod cache;
+mod cache_index;
+mod cache_release;
 mod chunks;
 mod conditions;
 pub(super) mod dates;
@@ -52,6 +55,7 @@ mod overrides;
 mod pins;
 mod query;
 mod release;
+mod release_queue;
 mod repack;
 mod replication;
 mod replication_hooks;
@@ -67,6 +71,7 @@ mod tombstones;
 mod usage;
 mod versions;
 
+pub use cache::{CachePurge, is_cache_trim_due};
 pub use query::query_object_group;
 pub use restored::{replace_overrides, was_garbage_before_backup};
 pub use secondary_index::is_stripe_index_complete;
@@ -189,6 +194,14 @@ pub fn apply_object_group_command(
             },
             *limit,
         ),
+        IndexCommand::TrimCache { bucket } => cache::trim(
+            &mut ObjectGroupTxn {
+                table,
+                head,
+                log_index,
+            },
+            *bucket,
+        ),
         IndexCommand::CountShapes { limit } => shapes::count_next_batch(table, *limit),
         IndexCommand::RecordLifecycleProgress(progress) => {
             lifecycle::record_progress(table, progress)
@@ -241,7 +254,9 @@ pub fn apply_object_group_command(
                 log_index,
             };
             let command = dates::clamp_timestamps(command, dates::load_cluster_time_ms(txn.table)?);
-            let reply = apply_client_command(&mut txn, envelope.id, &lease_row, &command)?;
+            let reply = cache::apply_and_evict(&mut txn, &command, |txn| {
+                apply_client_command(txn, envelope.id, &lease_row, &command)
+            })?;
             tombstones::update_after_command(txn.table, &command, &reply)?;
             if !matches!(
                 reply,
@@ -607,6 +622,7 @@ fn apply_client_command(
         | IndexCommand::SpreadShards { .. }
         | IndexCommand::BuildStripeIndex { .. }
         | IndexCommand::CountUsage { .. }
+        | IndexCommand::TrimCache { .. }
         | IndexCommand::CountShapes { .. }
         | IndexCommand::CountUsageMovingToChild { .. }
         | IndexCommand::TrimAfterSplit { .. }

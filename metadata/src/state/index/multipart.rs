@@ -11,7 +11,7 @@
 
 use super::insertion::VersionInsertion;
 use super::object::CurrentObject;
-use super::release::queue_release;
+use super::release::queue_data_release;
 use super::usage::{self, UsageRow};
 use super::{ObjectGroupTxn, check_bucket_and_key, malformed, reject, stripes};
 use crate::state::keys::{self, upload_tag};
@@ -90,7 +90,13 @@ pub(super) fn put_part(
     )?;
     rows::put(txn.table, Space::Parts, part_row_key, part)?;
     if let Some(old_part) = old_part {
-        queue_release(txn, command_id, 0, ReleaseItem::Extents(old_part.extents))?;
+        queue_data_release(
+            txn,
+            bucket_and_key.0,
+            command_id,
+            0,
+            ReleaseItem::Extents(old_part.extents),
+        )?;
     }
     Ok(Ok(IndexSuccess::Done))
 }
@@ -212,8 +218,9 @@ pub(super) fn complete(
     )?;
     txn.table.remove(Space::Uploads, &upload_row_key);
     if !unlisted_part_numbers.is_empty() {
-        queue_release(
+        queue_data_release(
             txn,
+            bucket_and_key.0,
             command_id,
             1,
             ReleaseItem::Parts {
@@ -269,6 +276,16 @@ pub(super) fn abort(
 ) -> Result<IndexReply, TableError> {
     reject!(check_bucket_and_key(txn, bucket_and_key)?);
     reject!(check_upload_exists(txn, bucket_and_key, upload_id)?);
+    remove_upload(txn, command_id, bucket_and_key, upload_id)?;
+    Ok(Ok(IndexSuccess::Done))
+}
+
+pub(super) fn remove_upload(
+    txn: &mut ObjectGroupTxn<'_>,
+    command_id: CommandId,
+    bucket_and_key: (BucketId, &ObjectKey),
+    upload_id: UploadId,
+) -> Result<(), TableError> {
     let upload_row_key = open_upload_key(bucket_and_key, upload_id);
     let (parts_bytes, _) = usage::parts_size_and_count(txn.table, upload_id)?;
     let parts_usage = Usage::of_parts(parts_bytes);
@@ -280,8 +297,13 @@ pub(super) fn abort(
         Usage::default(),
     )?;
     txn.table.remove(Space::Uploads, &upload_row_key);
-    queue_release(txn, command_id, 0, ReleaseItem::Upload(upload_id))?;
-    Ok(Ok(IndexSuccess::Done))
+    queue_data_release(
+        txn,
+        bucket_and_key.0,
+        command_id,
+        0,
+        ReleaseItem::Upload(upload_id),
+    )
 }
 
 fn open_upload_key((bucket_id, key): (BucketId, &ObjectKey), upload_id: UploadId) -> Vec<u8> {

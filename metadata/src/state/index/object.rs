@@ -3,7 +3,7 @@
 //! S3 version id.
 
 use super::insertion::VersionInsertion;
-use super::release::queue_release;
+use super::release::queue_data_release;
 use super::{
     ObjectGroupTxn, check_bucket_and_key, conditions, malformed, reject, stripes, usage, versions,
 };
@@ -198,8 +198,9 @@ impl CurrentObject {
             keys::encode_command_id(manifest_head.version),
             &replaced_row,
         )?;
-        queue_release(
+        queue_data_release(
             txn,
+            bucket,
             command_id,
             0,
             ReleaseItem::Version(manifest_head.version),

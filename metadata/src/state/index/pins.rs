@@ -11,9 +11,10 @@
 //! A pin's id is the id of the command that added it. The pin lasts at most as long as the lease
 //! (session) of the gateway that sent that command.
 
+use super::release_queue::ReleaseQueue;
 use super::{ObjectGroupTxn, check_bucket_and_key, load_lease_row, slots};
 use crate::state::keys::{self, tag};
-use crate::state::rows::{self, ReleaseItem, ReleaseQueueRow, ReplacedVersionRow};
+use crate::state::rows::{self, ReleaseItem, ReplacedVersionRow};
 use crate::table::{ScanControl, Space, Table, TableError};
 use tenfour_metadata_client::api::index::{IndexRejection, IndexReply, IndexSuccess};
 use tenfour_types::{BucketId, CommandId, ObjectKey};
@@ -32,7 +33,7 @@ pub(super) fn pin_version(
     if let Err(rejection) = check_bucket_and_key(txn, (bucket_id, key))? {
         return Ok(Err(rejection));
     }
-    let release_floor = txn.head.release_floor;
+    let release_floor = ReleaseQueue::of(bucket_id).floor(txn.table, &txn.head)?;
     let is_readable = |row: &ReplacedVersionRow| {
         row.replaced_at_index > release_floor && row.bucket == bucket_id && row.key == key.as_str()
     };
@@ -113,6 +114,28 @@ pub(super) fn remove_stale_pins(
     Ok(next_key)
 }
 
+/// Removes all pins of cached versions.
+pub(super) fn remove_cache_pins(txn: &mut ObjectGroupTxn<'_>) -> Result<(), TableError> {
+    let mut pins = Vec::new();
+    rows::scan_prefix(
+        txn.table,
+        Space::State,
+        &[tag::PIN],
+        &[tag::PIN],
+        &mut |key, _| {
+            pins.extend(keys::parse_pin(key));
+            Ok(ScanControl::Continue)
+        },
+    )?;
+    for (manifest_version, pin_id) in pins {
+        if load_replaced_row(txn.table, manifest_version)?.is_some_and(|row| row.bucket.is_cache())
+        {
+            remove_pin(txn, manifest_version, pin_id)?;
+        }
+    }
+    Ok(())
+}
+
 fn remove_pin(
     txn: &mut ObjectGroupTxn<'_>,
     manifest_version: CommandId,
@@ -128,15 +151,16 @@ fn remove_pin(
         return Ok(());
     };
     let log_index = txn.log_index;
+    let queue = ReleaseQueue::of(row.bucket);
     set_replaced_at_index(txn, manifest_version, row, log_index)?;
     // Write the queue row directly. `queue_release` would also free queued items, and the caller
     // may already be in the middle of freeing one.
-    let queue_row = ReleaseQueueRow {
-        item: ReleaseItem::Version(manifest_version),
-        freed_count: 0,
-    };
-    let key = keys::release_queue_item(log_index, manifest_version, 0);
-    rows::put(txn.table, Space::ReleaseQueue, key, &queue_row)
+    queue.push(
+        txn,
+        manifest_version,
+        0,
+        ReleaseItem::Version(manifest_version),
+    )
 }
 
 fn load_replaced_row(

@@ -5,9 +5,10 @@
 //! stripe. Queries return *segments*. A segment is an extent together with its offset in the object
 //! and its stripe's row.
 
+use super::release_queue::ReleaseQueue;
 use super::{
-    chunks, dates, events, import, lifecycle, list, list_versions, merge, outcome, overrides,
-    release, repack, replication, secondary_index, shapes, slots, usage, versions,
+    cache_release, chunks, dates, events, import, lifecycle, list, list_versions, merge, outcome,
+    overrides, release, repack, replication, secondary_index, shapes, slots, usage, versions,
 };
 use crate::state::keys::{self, upload_tag};
 use crate::state::rows::{self, GroupHead, ReplacedVersionRow, UploadRow, VersionRow};
@@ -236,6 +237,9 @@ fn execute_query(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse,
             *limit,
             *bytes_max,
         )?),
+        IndexQuery::FreedCacheStripes { start } => {
+            cache_release::list_freed_stripes(table, *start)?
+        }
         IndexQuery::Shapes => IndexResponse::Shapes(shapes::shape_counts_if_complete(table)?),
         IndexQuery::ReplicationBacklogs { after } => {
             IndexResponse::ReplicationBacklogs(replication::list_backlogs(table, *after)?)
@@ -443,7 +447,7 @@ fn find_manifest(
         Space::ReplacedVersions,
         &keys::encode_command_id(manifest_version),
     )?;
-    let release_floor = GroupHead::load(table)?.release_floor;
+    let release_floor = ReleaseQueue::of(bucket_id).floor(table, &GroupHead::load(table)?)?;
     let is_readable = |replaced_row: &ReplacedVersionRow| {
         replaced_row.replaced_at_index > release_floor
             && replaced_row.bucket == bucket_id

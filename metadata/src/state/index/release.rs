@@ -9,12 +9,15 @@
 //! that queues an item also frees a few rows of older items. It may free slightly more rows than a
 //! typical item has, so the queue cannot grow without bound between watermark commands.
 
-use super::{ObjectGroupTxn, chunks, pins, stripes};
+use super::cache_release::{CacheReleaseHead, record_freed_stripes};
+use super::release_queue::ReleaseQueue;
+use super::{ObjectGroupTxn, chunks, dates, pins, stripes};
 use crate::state::keys::{self, tag, upload_tag};
 use crate::state::rows::{self, GroupHead, ReleaseItem, ReleaseQueueRow, ReplacedVersionRow};
 use crate::table::{ScanControl, Space, Table, TableError};
+use std::ops::RangeInclusive;
 use tenfour_metadata_client::api::index::PendingRelease;
-use tenfour_types::{Body, CommandId, Extent, LeaseId, UploadId};
+use tenfour_types::{Body, BucketId, CommandId, Extent, LeaseId, UploadId};
 
 /// Maximum number of rows freed by each watermark command or fence. A fence is a change propagated
 /// from the cluster configuration group. The limit may be exceeded, because a part of a multipart
@@ -22,6 +25,8 @@ use tenfour_types::{Body, CommandId, Extent, LeaseId, UploadId};
 const ROWS_FREED_PER_WATERMARK: usize = 256;
 /// Maximum number of rows freed each time a command queues an item for release.
 const ROWS_FREED_PER_QUEUED_ITEM: usize = 4;
+/// The same for cache buckets, whose objects typically have several stripes.
+const ROWS_FREED_PER_CACHED_ITEM: usize = 16;
 
 /// Queues an item for release, and frees a few rows of items that are already releasable.
 /// `item_number` distinguishes several items that one command queues.
@@ -31,104 +36,137 @@ pub(super) fn queue_release(
     item_number: u8,
     item: ReleaseItem,
 ) -> Result<(), TableError> {
-    let key = keys::release_queue_item(txn.log_index, command_id, item_number);
-    rows::put(
-        txn.table,
-        Space::ReleaseQueue,
-        key,
-        &ReleaseQueueRow {
-            item,
-            freed_count: 0,
-        },
-    )?;
-    free_releasable_items(txn, ROWS_FREED_PER_QUEUED_ITEM)
+    ReleaseQueue::Ordinary.push(txn, command_id, item_number, item)?;
+    free_ordinary_items(txn, ROWS_FREED_PER_QUEUED_ITEM)
 }
 
-/// Recomputes the release floor, and frees a batch of rows. The release floor is the log index up
+/// Like [`queue_release`], for data of `bucket`.
+pub(super) fn queue_data_release(
+    txn: &mut ObjectGroupTxn<'_>,
+    bucket: BucketId,
+    command_id: CommandId,
+    item_number: u8,
+    item: ReleaseItem,
+) -> Result<(), TableError> {
+    if !bucket.is_cache() {
+        return queue_release(txn, command_id, item_number, item);
+    }
+    ReleaseQueue::Cache.push(txn, command_id, item_number, item)?;
+    free_cached_items(txn, ROWS_FREED_PER_CACHED_ITEM)
+}
+
+/// Recomputes the release floors, and frees a batch of rows. A release floor is the log index up
 /// to which replaced data may be freed. Called after every fence and watermark command.
 pub(super) fn advance_release_floor(txn: &mut ObjectGroupTxn<'_>) -> Result<(), TableError> {
     let lease_rows = rows::load_lease_rows(txn.table)?;
-    let live_lease_rows = lease_rows
-        .values()
-        .filter(|lease_row| lease_row.ended_by_fence.is_none());
+    let log_index = txn.log_index;
     // With no live lease, no gateway is reading, so everything queued so far can be freed.
-    let release_floor = live_lease_rows
-        .map(|lease_row| lease_row.watermark.reads_below)
-        .min()
-        .unwrap_or(txn.log_index);
+    let reads_below = |ignored_lease: Option<LeaseId>| {
+        lease_rows
+            .iter()
+            .filter(|(id, row)| row.ended_by_fence.is_none() && Some(**id) != ignored_lease)
+            .map(|(_, row)| row.watermark.reads_below)
+            .min()
+            .unwrap_or(log_index)
+    };
+    let release_floor = reads_below(None);
     if release_floor > txn.head.release_floor {
         txn.head.release_floor = release_floor;
         txn.head.save(txn.table)?;
     }
-    free_releasable_items(txn, ROWS_FREED_PER_WATERMARK)
+    if CacheReleaseHead::load(txn.table)?.is_some() {
+        let now_ms = dates::load_cluster_time_ms(txn.table)?;
+        CacheReleaseHead::update(txn.table, |head| {
+            head.advance_floor(reads_below(head.backup_lease), now_ms, log_index);
+        })?;
+        free_cached_items(txn, ROWS_FREED_PER_WATERMARK)?;
+    }
+    free_ordinary_items(txn, ROWS_FREED_PER_WATERMARK)
 }
 
-fn free_releasable_items(
-    txn: &mut ObjectGroupTxn<'_>,
-    mut row_budget: usize,
-) -> Result<(), TableError> {
-    let initial_freed_below = txn.head.freed_below_index;
-    if txn.head.release_floor < initial_freed_below {
-        return Ok(());
-    }
-    while row_budget > 0 {
-        let Some((key, log_index, row)) = next_releasable_item(txn)? else {
-            break;
-        };
+fn free_ordinary_items(txn: &mut ObjectGroupTxn<'_>, row_budget: usize) -> Result<(), TableError> {
+    let releasable = txn.head.freed_below_index..=txn.head.release_floor;
+    if let Some(log_index) = free_items(txn, ReleaseQueue::Ordinary, &releasable, row_budget)? {
         txn.head.freed_below_index = log_index;
-        match free_item(txn, row, &mut row_budget)? {
-            None => txn.table.remove(Space::ReleaseQueue, &key),
-            Some(partly_freed_item) => {
-                rows::put(txn.table, Space::ReleaseQueue, key, &partly_freed_item)?;
-                break;
-            }
-        }
-    }
-    if txn.head.freed_below_index != initial_freed_below {
         txn.head.save(txn.table)?;
     }
     Ok(())
 }
 
-/// Returns the row key, log index and row of the oldest queued item, if that index is at or below
-/// the release floor.
-fn next_releasable_item(
-    txn: &ObjectGroupTxn<'_>,
-) -> Result<Option<(Vec<u8>, u64, ReleaseQueueRow)>, TableError> {
-    let mut next_item = None;
-    let start_key = txn.head.freed_below_index.to_be_bytes();
-    txn.table
-        .scan(Space::ReleaseQueue, &start_key, &mut |key, value| {
-            let log_index = keys::parse_release_log_index(key).ok_or_else(|| {
-                TableError::Corrupt("invalid row key in the release queue".into())
-            })?;
-            if log_index <= txn.head.release_floor {
-                next_item = Some((key.to_vec(), log_index, rows::decode(value)?));
-            }
-            Ok(ScanControl::Stop)
-        })?;
-    Ok(next_item)
+pub(super) fn free_cached_items(
+    txn: &mut ObjectGroupTxn<'_>,
+    row_budget: usize,
+) -> Result<(), TableError> {
+    let head = CacheReleaseHead::load(txn.table)?.unwrap_or_default();
+    let releasable = head.freed_below_index..=head.release_floor;
+    let reached_index = record_freed_stripes(txn.table, |table| {
+        let mut recording_txn = ObjectGroupTxn {
+            table,
+            head: txn.head.clone(),
+            log_index: txn.log_index,
+        };
+        free_items(
+            &mut recording_txn,
+            ReleaseQueue::Cache,
+            &releasable,
+            row_budget,
+        )
+    })?;
+    if let Some(log_index) = reached_index {
+        CacheReleaseHead::update(txn.table, |head| head.freed_below_index = log_index)?;
+    }
+    Ok(())
 }
 
-/// Returns the log index of the oldest item that is still queued for release, and whether it can be
-/// freed yet.
+/// Frees items that were queued at the log indexes `releasable`. Returns the index that it has
+/// reached, if that is past the start.
+fn free_items(
+    txn: &mut ObjectGroupTxn<'_>,
+    queue: ReleaseQueue,
+    releasable: &RangeInclusive<u64>,
+    mut row_budget: usize,
+) -> Result<Option<u64>, TableError> {
+    let mut reached_index = *releasable.start();
+    while row_budget > 0
+        && !releasable.is_empty()
+        && let Some(item) = queue.oldest(txn.table, reached_index)?
+        && releasable.contains(&item.log_index)
+    {
+        reached_index = item.log_index;
+        match free_item(txn, rows::decode(&item.encoded_row)?, &mut row_budget)? {
+            None => txn.table.remove(queue.space(), &item.row_key),
+            Some(partly_freed_item) => {
+                rows::put(txn.table, queue.space(), item.row_key, &partly_freed_item)?;
+                break;
+            }
+        }
+    }
+    Ok((reached_index > *releasable.start()).then_some(reached_index))
+}
+
+/// Returns the log index of a queue's oldest item, and whether it can be freed yet. Of the two
+/// queues, prefers an item that can be freed, and then the later one: a lease that blocks the
+/// earlier item also blocks the later.
 pub(super) fn oldest_pending_release(
     table: &dyn Table,
 ) -> Result<Option<PendingRelease>, TableError> {
     let head = GroupHead::load(table)?;
-    let mut oldest_log_index = None;
-    table.scan(
-        Space::ReleaseQueue,
-        &head.freed_below_index.to_be_bytes(),
-        &mut |key, _| {
-            oldest_log_index = keys::parse_release_log_index(key);
-            Ok(ScanControl::Stop)
-        },
-    )?;
-    Ok(oldest_log_index.map(|log_index| PendingRelease {
-        replaced_at_index: log_index,
-        is_releasable: log_index <= head.release_floor,
-    }))
+    let mut queues = vec![(ReleaseQueue::Ordinary, head.freed_below_index)];
+    queues.extend(
+        CacheReleaseHead::load(table)?.map(|head| (ReleaseQueue::Cache, head.freed_below_index)),
+    );
+    let mut releases = Vec::new();
+    for (queue, freed_below_index) in queues {
+        if let Some(item) = queue.oldest(table, freed_below_index)? {
+            releases.push(PendingRelease {
+                replaced_at_index: item.log_index,
+                is_releasable: item.log_index <= queue.floor(table, &head)?,
+            });
+        }
+    }
+    Ok(releases
+        .into_iter()
+        .max_by_key(|release| (release.is_releasable, release.replaced_at_index)))
 }
 
 /// Frees as much of the item as `row_budget` allows. Returns the queue row with its updated
@@ -167,7 +205,7 @@ fn free_item(
     Ok(resume_position.map(|freed_count| ReleaseQueueRow { item, freed_count }))
 }
 
-fn free_version(
+pub(super) fn free_version(
     txn: &mut ObjectGroupTxn<'_>,
     manifest_version: CommandId,
     freed_count: u32,
@@ -185,7 +223,7 @@ fn free_version(
     };
     // An open object handle pinned the version after it was queued. Drop the version from the queue
     // without freeing it. It is queued again when its last pin is removed.
-    if replaced_at_index > txn.head.release_floor {
+    if replaced_at_index > ReleaseQueue::of(bucket).floor(txn.table, &txn.head)? {
         *row_budget = row_budget.saturating_sub(1);
         return Ok(None);
     }

@@ -2,7 +2,7 @@
 //! shared with other objects. Once such an object has been rewritten, switches the object's
 //! metadata to the new copy. Clients see no change.
 
-use super::release::queue_release;
+use super::release::queue_data_release;
 use super::versions::{self, FoundVersion};
 use super::{ObjectGroupTxn, check_bucket_and_key, chunks, reject, slots, stripes};
 use crate::state::keys;
@@ -49,7 +49,9 @@ pub(super) fn find_candidates(
         let is_owned = owned_key_slots
             .as_ref()
             .is_none_or(|key_slot_map| key_slot_map.owns_object_row(row_key));
-        if let Some((bucket, key)) = keys::parse_version(row_key).filter(|_| is_owned) {
+        if let Some((bucket, key)) = keys::parse_version(row_key).filter(|_| is_owned)
+            && !bucket.is_cache()
+        {
             let VersionRow {
                 attributes,
                 manifest,
@@ -154,8 +156,9 @@ pub(super) fn switch_to_repacked_extents(
     row.manifest.body = Body::Extents(new_extents.to_vec());
     row.put(txn.table, row.row_key(bucket_and_key, is_current))?;
     // The old extents stay readable until reads that started earlier have finished.
-    queue_release(
+    queue_data_release(
         txn,
+        bucket_and_key.0,
         command_id,
         0,
         ReleaseItem::Extents(old_extents.to_vec()),

@@ -3,7 +3,7 @@
 //! Clients see no change.
 
 use super::query::load_part_row;
-use super::release::queue_release;
+use super::release::queue_data_release;
 use super::versions::{self, FoundVersion};
 use super::{ObjectGroupTxn, check_bucket_and_key, chunks, malformed, reject, stripes};
 use crate::state::keys;
@@ -80,6 +80,12 @@ pub(super) fn switch_to_restriped_copy(
         }
     };
     // The old extents stay readable until reads that started earlier have finished.
-    queue_release(txn, command_id, 0, ReleaseItem::Extents(old_extents))?;
+    queue_data_release(
+        txn,
+        bucket_and_key.0,
+        command_id,
+        0,
+        ReleaseItem::Extents(old_extents),
+    )?;
     Ok(Ok(IndexSuccess::Done))
 }

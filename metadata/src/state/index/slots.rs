@@ -52,6 +52,12 @@ impl KeySlotMap {
         self.encoded_slot_owners.get(offset..offset + 2) == Some(&self.own_group_id.0.to_be_bytes())
     }
 
+    pub(super) fn owned_slot_count(&self) -> usize {
+        let own_id = self.own_group_id.0.to_be_bytes();
+        let (owners, _) = self.encoded_slot_owners.as_chunks();
+        owners.iter().filter(|owner| **owner == own_id).count()
+    }
+
     pub(super) fn owns_key(&self, bucket_id: BucketId, key: &str) -> bool {
         self.owns_slot(key_slot(bucket_id, key))
     }

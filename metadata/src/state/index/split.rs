@@ -12,10 +12,10 @@
 //! stripe keeps its id, which names the parent group. A shard is garbage only when neither group
 //! needs it, so storage nodes ask the parent and all its descendants before they delete one.
 
-use super::release::queue_release;
+use super::release::queue_data_release;
 use super::slots::{self, KeySlotMap, LeavingKeys};
 use super::usage::leaving;
-use super::{ObjectGroupTxn, chunks, malformed, replication_hooks, stripes};
+use super::{ObjectGroupTxn, cache_index, chunks, malformed, replication_hooks, stripes};
 use crate::state::keys::{self, tag, upload_tag};
 use crate::state::rows::{self, GroupHead, ReleaseItem, ReplacedVersionRow, VersionRow};
 use crate::table::{ScanControl, Space, Table, TableError, TableMut};
@@ -300,6 +300,9 @@ fn trim_versions(
             manifest,
         } = VersionRow::decode(&value)?;
         replication_hooks::on_version_removed(txn, (bucket, &key), attributes.id, &manifest)?;
+        if bucket.is_cache() {
+            cache_index::remove(txn.table, bucket, manifest.modified_ms, &key);
+        }
         if attributes.is_marker {
             continue;
         }
@@ -325,8 +328,9 @@ fn trim_versions(
             keys::encode_command_id(manifest_version),
             &replaced_row,
         )?;
-        queue_release(
+        queue_data_release(
             txn,
+            bucket,
             manifest_version,
             0,
             ReleaseItem::Version(manifest_version),
@@ -354,8 +358,10 @@ fn trim_uploads(
     )?;
     for (row_key, _) in unowned_rows {
         txn.table.remove(Space::Uploads, &row_key);
-        if let Some((_, upload_id)) = keys::parse_upload(&row_key) {
-            queue_release(txn, upload_id.0, 0, ReleaseItem::Upload(upload_id))?;
+        if let Some((_, upload_id)) = keys::parse_upload(&row_key)
+            && let Some(bucket) = keys::bucket_of_upload(&row_key)
+        {
+            queue_data_release(txn, bucket, upload_id.0, 0, ReleaseItem::Upload(upload_id))?;
         }
     }
     Ok(last_key.map(TrimProgress::Uploads))

@@ -14,7 +14,7 @@
 pub(super) mod leaving;
 
 use super::ObjectGroupTxn;
-use super::slots;
+use super::{cache_index, slots};
 use crate::state::keys::{self, tag, upload_tag};
 use crate::state::rows::{self, PartHead, VersionRow};
 use crate::table::{ScanControl, Space, Table, TableError, TableMut};
@@ -106,7 +106,10 @@ pub fn is_usage_backfill_complete(table: &dyn Table) -> Result<bool, TableError>
     Ok(load_backfill_progress(table)? == Some(UsageBackfillProgress::Complete))
 }
 
-fn load_bucket_usage(table: &dyn Table, bucket: BucketId) -> Result<BucketUsage, TableError> {
+pub(super) fn load_bucket_usage(
+    table: &dyn Table,
+    bucket: BucketId,
+) -> Result<BucketUsage, TableError> {
     Ok(rows::get(
         table,
         Space::State,
@@ -222,9 +225,12 @@ pub(super) fn check_quota(
     let exceeds_limit = |added_amount: u64, total_amount: u64, limit: Option<u64>| {
         added_amount > 0 && limit.is_some_and(|limit| total_amount > limit)
     };
-    let exceeds_quota_share =
+    let exceeds_quota_share = if bucket.is_cache() {
+        !cache_index::fits_after_eviction(table, bucket, total_usage, new_usage)?
+    } else {
         exceeds_limit(added_usage.objects, total_usage.objects, objects_limit)
-            || exceeds_limit(added_usage.bytes, total_usage.bytes, bytes_limit);
+            || exceeds_limit(added_usage.bytes, total_usage.bytes, bytes_limit)
+    };
     Ok(if exceeds_quota_share {
         Err(IndexRejection::QuotaExceeded(added_usage))
     } else {

@@ -15,7 +15,7 @@
 use super::conditions::check_precondition;
 use super::dates::load_cluster_time_ms;
 use super::events;
-use super::release::queue_release;
+use super::release::queue_data_release;
 use super::replication_hooks;
 use super::tombstones;
 use super::usage::{self, UsageRow};
@@ -744,5 +744,11 @@ pub(super) fn queue_version_release(
         keys::encode_command_id(manifest_version),
         &replaced_row,
     )?;
-    queue_release(txn, command_id, 0, ReleaseItem::Version(manifest_version))
+    queue_data_release(
+        txn,
+        bucket,
+        command_id,
+        0,
+        ReleaseItem::Version(manifest_version),
+    )
 }

@@ -5,6 +5,7 @@
 
 mod append;
 mod backups;
+mod cache;
 mod cases;
 mod cluster;
 mod config;

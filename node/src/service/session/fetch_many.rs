@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tenfour_rdma::{Buffer, Remote};
 use tenfour_types::Wire as _;
+use tenfour_types::flow::Flow;
 use tenfour_types::shard_service::{
     BlockRange, FETCH_MANY_BYTES_MAX, FETCH_MANY_RANGES_MAX, FromNode, ShardChecksums, ShardError,
 };
@@ -70,6 +71,7 @@ impl PeerSession {
     pub(super) async fn start_fetch_many(
         &mut self,
         request_id: u32,
+        flow: Flow,
         ranges: &[BlockRange],
         peer_memory: Remote,
     ) -> Result<(), SessionError> {
@@ -143,7 +145,7 @@ impl PeerSession {
             fetches.push((fetch_range, read_buffer, on_done));
         }
         for (store, fetches) in fetches_by_disk.into_values() {
-            store.fetch_many_unverified(fetches);
+            store.fetch_many_unverified(flow, fetches);
         }
         Ok(())
     }

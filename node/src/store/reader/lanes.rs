@@ -5,8 +5,10 @@
 //! queue, short reads would therefore wait for long ones.
 
 use super::ReadJob;
+use crate::store::fair_queue::JobCost;
 use crate::store::queue::{JobQueue, PushError};
 use std::sync::Arc;
+use tenfour_types::flow::Flow;
 
 /// Maximum length of a fetch (a read of part of a shard) in the short lane. The gateway packs
 /// objects up to this size into shared stripes, so all reads of packed objects use the short lane.
@@ -36,19 +38,27 @@ impl<M> ReadLanes<M> {
         &self,
         job: ReadJob<M>,
         is_background: bool,
+        flow: Flow,
     ) -> Result<(), PushError<ReadJob<M>>> {
+        let cost = cost_of(&job, flow);
         match (is_background, is_short_fetch(&job)) {
             (true, _) => self.long_lane.push_background(job),
-            (false, true) => self.short_lane.push(job),
-            (false, false) => self.long_lane.push(job),
+            (false, true) => self.short_lane.push_with_cost(job, cost),
+            (false, false) => self.long_lane.push_with_cost(job, cost),
         }
     }
 
     /// Adds foreground jobs, and returns those that were rejected.
-    pub(in crate::store) fn push_all(&self, jobs: Vec<ReadJob<M>>) -> Vec<PushError<ReadJob<M>>> {
+    pub(in crate::store) fn push_all(
+        &self,
+        jobs: Vec<ReadJob<M>>,
+        flow: Flow,
+    ) -> Vec<PushError<ReadJob<M>>> {
         let (short_jobs, long_jobs) = jobs.into_iter().partition(is_short_fetch);
-        let mut rejected_jobs = self.short_lane.push_all(short_jobs);
-        rejected_jobs.extend(self.long_lane.push_all(long_jobs));
+        let mut rejected_jobs = self
+            .short_lane
+            .push_all(short_jobs, |job| cost_of(job, flow));
+        rejected_jobs.extend(self.long_lane.push_all(long_jobs, |job| cost_of(job, flow)));
         rejected_jobs
     }
 
@@ -68,6 +78,16 @@ impl<M> ReadLanes<M> {
             .drain()
             .into_iter()
             .chain(self.short_lane.drain())
+    }
+}
+
+fn cost_of<M>(job: &ReadJob<M>, flow: Flow) -> Option<JobCost> {
+    match job {
+        ReadJob::Fetch { request, .. } => Some(JobCost {
+            flow,
+            bytes: request.bytes,
+        }),
+        ReadJob::Verify(..) => None,
     }
 }
 
@@ -107,7 +127,7 @@ mod tests {
                 buffer: Vec::new(),
                 callback: Box::new(|_| {}),
             };
-            lanes.push(job, is_background).is_ok()
+            lanes.push(job, is_background, Flow::default()).is_ok()
         };
         assert!(
             try_push_fetch(SHORT_READ_BYTES_MAX + 1, false)
@@ -120,7 +140,11 @@ mod tests {
         assert!(try_push_fetch(SHORT_READ_BYTES_MAX, false) && try_push_fetch(1, true));
         assert!(
             lanes
-                .push(ReadJob::Verify(key, Box::new(|_| {})), true)
+                .push(
+                    ReadJob::Verify(key, Box::new(|_| {})),
+                    true,
+                    Flow::default()
+                )
                 .is_ok()
         );
         assert_eq!(

@@ -174,6 +174,38 @@ async fn wait_for_rounds(collectors: &[GarbageCollector], extra_rounds: u64) {
 }
 
 #[test]
+fn freed_cache_stripes_are_collected_during_a_long_round() {
+    run_over_shm(async |provider| {
+        let mut cluster = TestCluster::start(provider).await;
+        let reply = cluster
+            .metadata
+            .set_cache(&cluster.bucket.name, Some(std::num::NonZeroU32::MAX))
+            .await;
+        let Ok(Ok(ClusterSuccess::Bucket(bucket))) = reply else {
+            panic!("{reply:?}")
+        };
+        cluster.bucket = bucket;
+        cluster.metadata.refresh_config().await.unwrap();
+        for object_number in 0..6 {
+            cluster.put_object(object_number, SHARD_BYTES_MIN).await;
+        }
+        let collectors = cluster.start_collectors();
+        // Use up the rate limit of the sweeps, which all nodes share here.
+        let job = cluster
+            .metadata
+            .job(tenfour_metadata_client::jobs::JobKind::Collect);
+        job.throttle(1 << 30).await;
+        for object_number in [1, 2, 4] {
+            cluster.delete_object(object_number).await;
+        }
+        cluster.wait_for_stripe_removal(3).await;
+        cluster.wait_until_collected().await;
+        drop(collectors);
+        cluster.shut_down().await;
+    });
+}
+
+#[test]
 fn garbage_is_collected_and_open_stripes_are_kept() {
     run_over_shm(async |provider| {
         let mut cluster = TestCluster::start(provider).await;

@@ -153,7 +153,7 @@ fn protocol_violation_closes_only_that_connection() {
                         .post_write(
                             empty_slice,
                             bad_client.staging_slots[0].subrange(0, 0).unwrap(),
-                            Some(1 << 20),
+                            Some(u32::MAX),
                         )
                         .await,
                 ),

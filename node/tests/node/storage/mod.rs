@@ -4,6 +4,7 @@ mod backfill;
 mod damage;
 mod dir;
 mod durable;
+mod flows;
 mod index;
 mod rebuild;
 mod shards;

@@ -176,6 +176,7 @@ impl BundleRoute {
             .store_all_limited(XML_BYTES_MAX as usize)
             .await;
         let keys = parse_keys(&read_body_result.map_err(|_| SourceError::SignatureMismatch)?)?;
+        tenfour_ops::admit(&*backend, &requester, keys.len().max(1)).await?;
         let memory_per_key = keys
             .iter()
             .map(|key| KEY_OVERHEAD_BYTES + COPIES_PER_KEY * key.len());

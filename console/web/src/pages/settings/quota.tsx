@@ -13,10 +13,13 @@ const UNITS = ["bytes", "KiB", "MiB", "GiB", "TiB", "PiB"].map((name, power): [s
   name,
 ]);
 
+type BucketUsage = Usage & { isCache: boolean };
+
 /** Loads a bucket's usage and quota. Returns null if the user may not see them. */
-export async function loadUsage(bucket: string): Promise<Usage | null> {
+export async function loadUsage(bucket: string): Promise<BucketUsage | null> {
   const { items } = await listBuckets(bucket, undefined, 1);
-  return items.find(({ name }) => name === bucket)?.usage ?? null;
+  const item = items.find(({ name }) => name === bucket);
+  return item?.usage ? { ...item.usage, isCache: Boolean(item.cache_expire_after_s) } : null;
 }
 
 function describeUsage(used: number, limit: number | null, format: (value: number) => string) {
@@ -35,7 +38,11 @@ export function Quota({ bucket, currentUser }: SettingProps) {
   const { value: usage } = usageLoad;
   return (
     <Section title="Quota">
-      <p>Uploads that would exceed a limit are rejected. All versions count; parity does not.</p>
+      <p>
+        {usage?.isCache
+          ? "This bucket is a cache. At a limit, its oldest objects are deleted. Parity does not count."
+          : "Uploads that would exceed a limit are rejected. All versions count; parity does not."}
+      </p>
       <LoadStatus load={usageLoad} />
       {usage === null && <p class="notice">The bucket's usage is not available at the moment.</p>}
       {usage && (
@@ -67,7 +74,7 @@ function QuotaDialog({
   onClose,
 }: {
   bucket: string;
-  usage: Usage;
+  usage: BucketUsage;
   onDone: () => void;
   onClose: () => void;
 }) {
@@ -116,7 +123,10 @@ function QuotaDialog({
         onInput={setObjectCountText}
       />
       {isExceeded && (
-        <p class="notice">The bucket already exceeds this quota. Nothing is deleted, but uploads are rejected.</p>
+        <p class="notice">
+          The bucket already exceeds this quota.{" "}
+          {usage.isCache ? "Its oldest objects will be deleted." : "Nothing is deleted, but uploads are rejected."}
+        </p>
       )}
     </ConfirmDialog>
   );

@@ -140,4 +140,8 @@ pub enum ClusterRejection {
         tenfour_placement::NODE_TOLERANCE_MAX
     )]
     InvalidNodeTolerance,
+    #[error(
+        "a cache bucket cannot have versioning (even suspended), object lock, replication or an import"
+    )]
+    CacheConflict,
 }

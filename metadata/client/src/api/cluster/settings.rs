@@ -1,9 +1,11 @@
 //! Bucket settings: versioning, object lock and documents. A document is the text of an S3
 //! subresource, such as the lifecycle rules or the bucket policy.
 
+use crate::api::index::{IMPORT_DOCUMENT, TOMBSTONES_DOCUMENT};
 use crate::api::memo::Memo;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::num::NonZeroU32;
 use tenfour_types::{RetentionMode, Versioning};
 
 /// Limit on the total size of a bucket's documents while the cluster feature level is below 4.
@@ -39,6 +41,22 @@ impl BucketSettings {
     /// A document name that stands for the Object Lock configuration, although that is never stored
     /// in `documents`. It lets a lookup by document name also find the buckets with Object Lock.
     pub const OBJECT_LOCK_DOCUMENT_NAME: &str = "object-lock";
+    /// Holds a cache bucket's expiry in seconds. Only `SetCache` changes it.
+    pub const CACHE_DOCUMENT_NAME: &str = "cache";
+
+    /// Returns `None` unless the bucket is a cache.
+    pub fn cache_expiry_s(&self) -> Option<NonZeroU32> {
+        self.documents.get(Self::CACHE_DOCUMENT_NAME)?.parse().ok()
+    }
+
+    /// Whether the bucket uses no feature that promises to keep objects.
+    pub fn allows_cache(&self) -> bool {
+        self.versioning == Versioning::Off
+            && self.object_lock.is_none()
+            && ["replication", IMPORT_DOCUMENT, TOMBSTONES_DOCUMENT]
+                .iter()
+                .all(|name| !self.documents.contains_key(*name))
+    }
 
     pub(super) fn document_names(&self) -> impl Iterator<Item = &str> {
         self.documents

@@ -84,6 +84,10 @@ pub enum IndexResponse {
     Chunks(Vec<Chunk>),
     Unmerged(UnmergedPage),
     Size(u64),
+    FreedCacheStripes {
+        stripes: Vec<StripeId>,
+        next_start: u64,
+    },
 }
 
 /// A page of results, in stripe order.

@@ -141,6 +141,15 @@ impl Metadata {
         mut quota: Quota,
         extra_demand: Option<(MetaGroupId, Usage)>,
     ) -> Result<QuotaCheck, MetadataError> {
+        // A cache's shares are fixed, and its groups reject only what no eviction could make fit.
+        if bucket_id.is_cache() {
+            let usages = self.bucket_usages(&[bucket_id]).await?;
+            let usage = usages.into_iter().flatten().next().unwrap_or_default();
+            return Ok(match extra_demand {
+                Some(_) => QuotaCheck::Exceeded(usage),
+                None => QuotaCheck::Available(usage),
+            });
+        }
         let (requesting_group, requested_usage) = extra_demand.unwrap_or_default();
         for _ in 0..ALLOCATION_STEPS_MAX {
             let Some(allocation) = self.wait_for_converged_allocation(bucket_id).await? else {

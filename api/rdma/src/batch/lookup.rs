@@ -1,12 +1,13 @@
-//! Handles a `GetMany` request whose bucket name has the suffix `?open`. Instead of reading each
-//! object's data, the gateway opens a handle through which the client can read the object later.
+//! The batches that read no data. `HeadMany` returns each object's metadata. A `GetMany` whose bucket
+//! name has the suffix `?open` also opens a handle, through which the client can read the object later.
 
 use super::truncate_oversized_key;
 use crate::context::{RequestState, SessionContext};
 use crate::encryption::with_customer_key_conditions;
 use crate::follow_up::FollowUp;
-use crate::objects::{access_request_for_operation, object_key};
+use crate::objects::{access_request_for_operation, object_key, to_object_info};
 use tenfour_ops::batch::{self, BatchRead};
+use tenfour_ops::reading::ObjectMetadata;
 use tenfour_ops::rejection::{Rejection, slow_down};
 use tenfour_ops::requester::AccessRequest;
 use tenfour_ops::transfer::ReadRange;
@@ -15,13 +16,20 @@ use tenfour_types::native::batch::{ItemResult, ReadItem};
 use tenfour_types::native::{Operation, Range, Read, Refusal, Request, Response, VersionSelector};
 
 impl SessionContext {
-    pub(crate) async fn open_many(
+    pub(crate) async fn look_up_many(
         &self,
         batch_access_request: &AccessRequest,
+        selector: VersionSelector<'_>,
         item_count: u32,
         batch_state: &mut RequestState,
     ) -> Result<Response, Rejection> {
-        let _permit = self.admit_batch(VersionSelector::None, item_count)?;
+        let opens_handles = selector == VersionSelector::Open(None);
+        let version = if opens_handles {
+            VersionSelector::None
+        } else {
+            selector
+        };
+        let _permit = self.admit_batch(version, item_count)?;
         let extract_items = |follow_up| match follow_up {
             FollowUp::ReadItems(items) => Some(items),
             _ => None,
@@ -30,14 +38,20 @@ impl SessionContext {
             .receive_items(batch_state, item_count, extract_items)
             .await?;
         if items.iter().any(|item| item.range != Range::All) {
-            let message = "A request to open object handles cannot specify a range: a handle covers the whole object.";
+            let message =
+                "A batch that opens objects or returns their metadata cannot specify a range.";
             return Err(Rejection::new("InvalidArgument", message));
         }
         let mut item_states = Vec::new();
         let mut reads = Vec::new();
         for (item_index, item) in items.into_iter().enumerate() {
-            let (item_state, read) =
-                self.prepare_open(batch_access_request, batch_state, item_index, item);
+            let (item_state, read) = self.prepare_lookup(
+                batch_access_request,
+                selector,
+                batch_state,
+                item_index,
+                item,
+            );
             item_states.push(item_state);
             reads.push(read);
         }
@@ -49,6 +63,14 @@ impl SessionContext {
             open_results.into_iter().zip(reads).zip(item_states)
         {
             let result = open_result.and_then(|object| {
+                let read = read?;
+                if !opens_handles {
+                    let range = object.range;
+                    let metadata = ObjectMetadata::from_open_object(object)
+                        .redact_for_requester(&read.access_request, &backend.config());
+                    let object = to_object_info(&metadata, None);
+                    return Ok(Response::Object { object, range });
+                }
                 // The bucket is being imported from another S3 store, and this object has not been
                 // copied yet. Opening a handle would have to copy it first, which could delay the
                 // batch for minutes. Return `SlowDown`, so that the client retries the item as a
@@ -56,7 +78,6 @@ impl SessionContext {
                 if object.is_from_import_source() {
                     return Err(slow_down());
                 }
-                let read = read?;
                 self.add_handle(
                     &read.access_request,
                     read.key,
@@ -74,15 +95,16 @@ impl SessionContext {
         Ok(Response::BatchDone)
     }
 
-    fn prepare_open(
+    fn prepare_lookup(
         &self,
         batch_access_request: &AccessRequest,
+        selector: VersionSelector<'_>,
         batch_state: &RequestState,
         item_index: usize,
         item: ReadItem,
     ) -> (RequestState, Result<BatchRead, Rejection>) {
         let request = Request {
-            bucket: VersionSelector::Open(None).append_to(batch_access_request.bucket().as_str()),
+            bucket: selector.append_to(batch_access_request.bucket().as_str()),
             key: truncate_oversized_key(&item.key).to_owned(),
             expected_owner: None,
             operation: Operation::Head(Read::default()),
