@@ -125,7 +125,14 @@ async fn list(session: &Session) -> Result<()> {
     }
     session.set_result(results.into());
     session.print_table(
-        &["bucket", "expiry", "objects", "quota", "size", "quota"],
+        &[
+            "bucket",
+            "expiry",
+            "objects",
+            "max objects",
+            "size",
+            "max size",
+        ],
         &rows,
     );
     Ok(())

@@ -6,6 +6,7 @@ import contextlib
 import dis
 import inspect
 import io
+import logging
 import os
 import sys
 import threading
@@ -146,6 +147,8 @@ class ObjectWriter(io.BufferedIOBase):
 
     def __del__(self) -> None:
         if not sys.is_finalizing():
+            if self._process == os.getpid() and not self.closed and self._failure is None:
+                logging.getLogger(__name__).warning("%r was not stored, because its writer was never closed: use a `with` block", self._key)
             self.abort()
 
     @contextlib.contextmanager

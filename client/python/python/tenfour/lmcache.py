@@ -61,7 +61,8 @@ class Connector:
         try:
             # A wrong bucket or key would otherwise look like a cache that never hits.
             next(self.client.list_objects(bucket, prefix), None)
-        except Error:
+        except Error as error:
+            error.add_note(f"The connector could not list the bucket {bucket!r}, which must exist and needs s3:ListBucket.")
             self.client.close()
             raise
         self._bucket = bucket
@@ -158,7 +159,7 @@ class Connector:
                 results[index] = False
             elif not isinstance(result, Exception) and result.count != size:
                 results[index] = ValueError(f"a stored block has {result.count} bytes, but {size} were expected")
-        error = next((f"{type(result).__name__}: {result}" for result in results if isinstance(result, Exception)), "")
+        error = next(((str(result) or repr(result)) for result in results if isinstance(result, Exception)), "")
         # LMCache discards the message.
         if error and time.monotonic() >= self._next_warning_time:
             self._next_warning_time = time.monotonic() + WARNING_INTERVAL_S

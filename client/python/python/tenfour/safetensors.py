@@ -70,7 +70,7 @@ class TensorInfo:
     def shard(self, dimension: int, rank: int, world_size: int) -> tuple[slice, ...]:
         """Returns the index of a rank's part for tensor parallelism. As with ``torch.chunk``, the last parts are shorter if the split is uneven."""
         if not (0 <= rank < world_size and -len(self.shape) <= dimension < len(self.shape)):
-            raise ValueError(f"cannot split dimension {dimension} of the shape {self.shape} for rank {rank} of {world_size}")
+            raise ValueError(f"cannot split dimension {dimension} of the shape {self.shape} for rank {rank} of {world_size}: dimensions and ranks count from 0")
         length = -(-self.shape[dimension] // world_size)
         index = [slice(None)] * len(self.shape)
         index[dimension] = slice(rank * length, (rank + 1) * length)
@@ -263,6 +263,8 @@ def _find_model(client: Client, bucket: str, prefix: str) -> str:
             return prefix + name
         except NotFound as error:
             code = error.code
+            if code == "NoSuchBucket":
+                raise NotFound(f"the bucket {bucket!r} does not exist", code) from None
     raise NotFound(f"no model: found neither {prefix + INDEX_NAME!r} nor {prefix + SINGLE_FILE_NAME!r} in the bucket {bucket!r}", code)
 
 
