@@ -208,6 +208,7 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
     let (catalogue, snapshots) = take_full_backup(&writer.metadata).await;
     stop_tx.send_replace(true);
     create_buckets_task.await.unwrap();
+    writer.metadata.refresh_config().await.unwrap();
     writer.put_object("key-1", 99).await;
     writer.put_object("late", 1).await;
     let post_backup_lease_id = writer.metadata.acquire_lease("late").await.unwrap().id();
