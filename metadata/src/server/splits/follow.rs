@@ -280,6 +280,12 @@ impl SplitWorker {
             return self.report_copy_status(child_id, false).await;
         }
         if self.parent_copy.is_none() {
+            // After a power cut, a young group's tables can be empty. Their applied index is then 0,
+            // so the copy would skip entry 0, which holds the membership.
+            let applied_index = parent_group.state_machine.subscribe_applied_index();
+            if *applied_index.borrow() == 0 {
+                return Ok(());
+            }
             self.last_copy_failed = false;
             self.update_log_pin();
             tracing::info!(parent = %parent_id, child = %child_id, "copying a metadata group for a split");
