@@ -26,14 +26,14 @@ pub(super) struct AppendState {
     pub(super) merged_below: u64,
     /// If this is not zero, the object has an `UNMERGED` row.
     pub(super) new_append_count: u64,
-    /// One for each recent writer, newest first.
+    /// Each recent writer's last append, newest first.
     pub(super) last_appends: Vec<LastAppend>,
 }
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct LastAppend {
     pub(super) writer: u128,
-    /// Of the offset, the length and the CRCs.
+    /// A hash of the append's offset, length and CRCs.
     pub(super) digest: [u8; 16],
     pub(super) etag: ETag,
 }

@@ -70,7 +70,7 @@ pub enum AppendRejection {
 pub struct Chunk {
     pub offset: u64,
     pub size: u64,
-    /// Of the same kind as the object's.
+    /// The chunk's CRC, with the same algorithm as the object's.
     pub crc: Option<Checksum>,
 }
 
