@@ -191,6 +191,7 @@ fn parse_faults(fault_list: &str) -> Result<(String, FaultSpec), String> {
 
 /// Entry point of `tenfour-sim`.
 pub fn main() -> ExitCode {
+    kernel::host::move_heap_to_fixed_address();
     let arguments = Arguments::parse();
     let result = match &arguments.subcommand {
         _ if arguments.world => world::run_in_process(&arguments),

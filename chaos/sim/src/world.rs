@@ -10,6 +10,7 @@ use anyhow::{Context, Result, bail};
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::fs::File;
+use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -46,11 +47,11 @@ impl SeedProcess {
     /// Spawns the process for a seed. If `trace_path` is given, the run's trace is written to that
     /// file.
     pub fn start(arguments: &Arguments, seed: u64, trace_path: Option<&Path>) -> Result<Self> {
-        let mut command = Command::new(std::env::current_exe()?);
-        // Pad the seed to a fixed length, and clear the environment. The size of the arguments and
-        // of the environment affects stack and heap addresses, and those addresses must be the same
-        // in every run.
+        let mut command = Command::new("/proc/self/exe");
+        // The sizes of the path, the arguments and the environment affect stack and heap addresses,
+        // which must be the same in every run.
         command
+            .arg0("tenfour-sim")
             .env_clear()
             .args(["--world", "--seed", &format!("{seed:020}")]);
         command.args(arguments.run_options());

@@ -1,7 +1,8 @@
 //! Tests that the simulation is deterministic, and runs it end to end.
 #![cfg(target_arch = "x86_64")]
 
-use std::process::Command;
+use std::os::unix::process::CommandExt as _;
+use std::process::{Command, Stdio};
 
 fn run_sim(arguments: &[&str]) -> (bool, String) {
     let output = Command::new(env!("CARGO_BIN_EXE_tenfour-sim"))
@@ -40,6 +41,34 @@ fn same_seed_gives_identical_trace() {
         first_trace == second_trace,
         "two runs of the same seed produced different traces"
     );
+}
+
+/// A stalled host delivers timer signals while a thread makes no progress. The second run gets a
+/// flood of them, and is started from another path.
+#[test]
+fn run_does_not_depend_on_timer_signals_or_the_program_path() {
+    const OPTIONS: &str = "--seed 5 --plain --nodes 3 --load-s 0.3 --clients 1 --bytes-max 10KiB";
+    // The signal would end a process that has no handler yet. An ignored signal stays so in children.
+    const FLOOD: &str = r#"trap '' VTALRM; "$@" &
+        while ((SECONDS < 3)); do kill -VTALRM 0; done; wait $!"#;
+    let options: Vec<_> = OPTIONS.split(' ').collect();
+    let (succeeded, expected) = run_sim(&options);
+    assert!(succeeded, "{expected}");
+
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let program = dir.path().join("long-name".repeat(20));
+    std::fs::hard_link(env!("CARGO_BIN_EXE_tenfour-sim"), &program).unwrap();
+    let output = Command::new("bash")
+        .args(["-c", FLOOD, "flood"])
+        .arg(program)
+        .args(options)
+        .process_group(0)
+        .stderr(Stdio::inherit())
+        .output()
+        .unwrap();
+    let actual = String::from_utf8_lossy(&output.stdout);
+    let digest_line = expected.lines().find(|line| line.contains("system calls"));
+    assert!(actual.contains(digest_line.unwrap()), "{expected}{actual}");
 }
 
 /// Cuts power to all machines at once, which exposes any write that was acknowledged too early.

@@ -81,16 +81,20 @@ pub type SignalHandler = extern "C" fn(i32, *mut libc::siginfo_t, *mut libc::uco
 /// Installs the `SIGSYS` handler, which simulates the system calls of threads that have called
 /// [`enable_dispatch_for_thread`]. Returns true on success.
 pub fn install_sigsys_handler() -> bool {
-    install_signal_handler(libc::SIGSYS, on_sigsys)
+    install_signal_handler(libc::SIGSYS, on_sigsys, None)
 }
 
 /// Installs `handler` for `signal`. Returns true on success.
-pub fn install_signal_handler(signal: i32, handler: SignalHandler) -> bool {
+pub fn install_signal_handler(
+    signal: i32,
+    handler: SignalHandler,
+    also_blocked: Option<i32>,
+) -> bool {
     let action = KernelSigaction {
         handler: handler as *const () as usize,
         flags: libc::SA_SIGINFO as u64 | SA_RESTORER,
         restorer: tenfour_sim_gate_return as *const () as usize,
-        mask: 0,
+        mask: also_blocked.map_or(0, |signal| 1 << (signal - 1)),
     };
     let arguments = [signal as usize, (&raw const action).addr(), 0, 8, 0, 0];
     real_syscall(libc::SYS_rt_sigaction, arguments) == 0

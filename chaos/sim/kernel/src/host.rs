@@ -15,6 +15,29 @@ pub fn disable_aslr() -> bool {
     }
 }
 
+/// Continues the heap at a fixed address. Call this first in `main`.
+///
+/// Schedules depend on heap addresses: `parking_lot`, for one, hashes a lock's address. The initial
+/// heap follows the executable, and its free blocks depend on the executable's path.
+pub fn move_heap_to_fixed_address() {
+    const ALIGNMENT: usize = 1 << 30;
+    /// glibc caches free blocks of each size up to this one.
+    const CACHED_BLOCK_BYTES_MAX: usize = 1032;
+    // SAFETY: glibc's allocator tolerates a foreign `sbrk`. The blocks are leaked unused.
+    unsafe {
+        let old_end = libc::sbrk(0).addr();
+        let new_start = old_end.next_multiple_of(ALIGNMENT);
+        if libc::sbrk((new_start - old_end).cast_signed()).addr() != old_end {
+            return;
+        }
+        // Use up the initial heap.
+        for size in (24..=CACHED_BLOCK_BYTES_MAX).rev().step_by(16) {
+            while (1..new_start).contains(&std::hint::black_box(libc::malloc(size)).addr()) {}
+        }
+        libc::malloc_trim(0);
+    }
+}
+
 /// The CPUs that a process may run on.
 pub struct CpuList(Vec<usize>);
 

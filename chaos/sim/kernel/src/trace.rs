@@ -15,6 +15,13 @@ pub const TRACE_FD: usize = 0;
 const BUFFER_BYTES: usize = 1 << 16;
 const LINE_BYTES_MAX: usize = 2048;
 
+/// Adds a word to a digest.
+pub fn mix(digest: u64, word: u64) -> u64 {
+    (digest ^ word)
+        .wrapping_mul(0x0000_0100_0000_01b3)
+        .rotate_left(23)
+}
+
 /// The running digest and the buffered text log.
 pub struct Trace {
     digest: u64,
@@ -42,11 +49,7 @@ impl Trace {
     /// number and result.
     pub fn record_syscall(&mut self, syscall_fields: [u64; 4]) {
         self.syscall_count += 1;
-        for word in syscall_fields {
-            self.digest = (self.digest ^ word)
-                .wrapping_mul(0x0000_0100_0000_01b3)
-                .rotate_left(23);
-        }
+        self.digest = syscall_fields.into_iter().fold(self.digest, mix);
     }
 
     pub fn is_log_enabled(&self) -> bool {
