@@ -82,6 +82,15 @@ fn blackout_loses_no_data() {
     assert!(succeeded, "{output_text}");
 }
 
+/// The replica comes back with empty tables, and must not copy them for the new group.
+#[test]
+fn power_cut_during_a_split_keeps_replicas_equal() {
+    let options = "--seed 1 --seeds 4 --plain --nodes 3 --gateways 1 --clients 1 --load-s 2 \
+                   --bytes-max 10KiB --faults split@5:558+622,power-cut@2:785+976";
+    let (succeeded, output_text) = run_sim(&options.split(' ').collect::<Vec<_>>());
+    assert!(succeeded, "{output_text}");
+}
+
 #[test]
 fn invalid_options_are_reported() {
     let (succeeded, output_text) = run_sim(&["--faults", "rain"]);
