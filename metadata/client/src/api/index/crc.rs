@@ -27,27 +27,48 @@ pub fn concat_crcs<'a>(
     })
 }
 
+static CRC32: Polynomial = Polynomial::new(0xedb8_8320, 32);
+static CRC32C: Polynomial = Polynomial::new(0x82f6_3b78, 32);
+static CRC64_NVME: Polynomial = Polynomial::new(0x9a6c_9329_ac4b_c9b5, 64);
+
 /// A reflected generator polynomial: the highest bit of a value stands for x⁰.
 struct Polynomial {
     bits: u64,
     width: usize,
+    /// Element `n` shifts a CRC by 2ⁿ bytes.
+    shifts: [u64; 64],
 }
 
 impl Polynomial {
-    fn of(kind: ChecksumKind) -> Option<Self> {
-        let bits = match kind {
-            ChecksumKind::Crc32 => 0xedb8_8320,
-            ChecksumKind::Crc32c => 0x82f6_3b78,
-            ChecksumKind::Crc64Nvme => 0x9a6c_9329_ac4b_c9b5,
-            ChecksumKind::Sha1 | ChecksumKind::Sha256 => return None,
+    const fn new(bits: u64, width: usize) -> Self {
+        let mut polynomial = Self {
+            bits,
+            width,
+            shifts: [1 << (width - 9); 64],
         };
-        let width = 8 * kind.bytes();
-        Some(Self { bits, width })
+        let mut index = 1;
+        while index < 64 {
+            let half = polynomial.shifts[index - 1];
+            polynomial.shifts[index] = polynomial.multiply(half, half);
+            index += 1;
+        }
+        polynomial
     }
 
-    fn multiply(&self, left: u64, mut right: u64) -> u64 {
+    fn of(kind: ChecksumKind) -> Option<&'static Self> {
+        match kind {
+            ChecksumKind::Crc32 => Some(&CRC32),
+            ChecksumKind::Crc32c => Some(&CRC32C),
+            ChecksumKind::Crc64Nvme => Some(&CRC64_NVME),
+            ChecksumKind::Sha1 | ChecksumKind::Sha256 => None,
+        }
+    }
+
+    const fn multiply(&self, left: u64, mut right: u64) -> u64 {
         let mut product = 0;
-        for bit in (0..self.width).rev() {
+        let mut bit = self.width;
+        while bit > 0 {
+            bit -= 1;
             product ^= right * ((left >> bit) & 1);
             right = (right >> 1) ^ (self.bits * (right & 1));
         }
@@ -56,13 +77,9 @@ impl Polynomial {
 
     /// Multiplies `crc` by x to the power of 8 × `byte_count`.
     fn shift(&self, mut crc: u64, mut byte_count: u64) -> u64 {
-        let mut power = 1 << (self.width - 9);
         while byte_count > 0 && crc != 0 {
-            if byte_count & 1 == 1 {
-                crc = self.multiply(crc, power);
-            }
-            power = self.multiply(power, power);
-            byte_count >>= 1;
+            crc = self.multiply(crc, self.shifts[byte_count.trailing_zeros() as usize]);
+            byte_count &= byte_count - 1;
         }
         crc
     }
