@@ -34,6 +34,12 @@ pub fn describe_warnings(jobs: &JobsStatus) -> Vec<String> {
         }
     }
     for (name, summary) in &jobs.summaries {
+        if let Some((process, reason)) = &summary.failure {
+            warnings.push(format!(
+                "The job {name} keeps failing on {process}: {}.",
+                reason.trim_end_matches('.')
+            ));
+        }
         let latest = summary
             .panics
             .iter()
@@ -66,6 +72,7 @@ fn state_of(jobs: &JobsStatus, name: &str) -> &'static str {
         _ if jobs.settings.paused.contains(name) => "paused",
         None => "not started",
         Some(summary) if summary.is_waiting_for_space => "waiting for space",
+        Some(summary) if summary.failure.is_some() => "failing",
         Some(_) => "enabled",
     }
 }

@@ -14,6 +14,7 @@ use tenfour_metadata_client::MetadataError;
 use tenfour_metadata_client::api::index::{CHUNKS_MAX, Chunk, UnmergedObject};
 use tenfour_metadata_client::api::{IndexCommand, queries};
 use tenfour_metadata_client::jobs::JobKind;
+use tenfour_ops::transfer::ReadError;
 use tenfour_ops::{OpError, now_ms};
 use tenfour_types::level::APPEND_LEVEL;
 use tenfour_types::{MetaGroupId, VersionId};
@@ -27,6 +28,25 @@ const NEW_APPENDS_MIN: u64 = 64;
 const IDLE_DAY_DIVISOR: u32 = 144;
 const CONCURRENT_OBJECTS_MAX: usize = 4;
 
+/// The outcome of merging one metadata group. An object that fails does not stop the others.
+#[derive(Default, Debug)]
+pub struct MergePass {
+    pub written_chunk_count: usize,
+    pub last_error: Option<OpError>,
+}
+
+#[derive(thiserror::Error, Debug)]
+enum MergeError {
+    #[error(
+        "merging would invalidate the metadata backup, which is never replaced; turn on automatic backups"
+    )]
+    LastingBackup,
+    #[error(transparent)]
+    Metadata(#[from] MetadataError),
+    #[error(transparent)]
+    Object(#[from] OpError),
+}
+
 impl Gateway {
     /// Merges the objects of the metadata groups that are assigned to this gateway.
     pub(super) async fn merge_continuously(self, has_automatic_backups: bool) {
@@ -36,11 +56,12 @@ impl Gateway {
             if self.metadata().level() < APPEND_LEVEL {
                 continue;
             }
+            let mut result = Ok(());
             for group_id in self.metadata().index_groups() {
-                if let Err(error) = self.merge_if_allowed(group_id, has_automatic_backups).await {
-                    tracing::debug!(group = %group_id, %error, "failed to list the appended objects to merge; will retry");
-                }
+                let group_result = self.merge_if_allowed(group_id, has_automatic_backups).await;
+                result = result.and(group_result.map_err(|error| error.to_string()));
             }
+            self.metadata().job(JobKind::Merge).record_pass(result);
         }
     }
 
@@ -48,29 +69,35 @@ impl Gateway {
         &self,
         group_id: MetaGroupId,
         has_automatic_backups: bool,
-    ) -> Result<(), MetadataError> {
+    ) -> Result<(), MergeError> {
         // Most groups have nothing to merge, and this query is cheaper than the cluster's status.
+        // `status` has a finding of its own for a group that does not respond.
         let query = queries::Unmerged { start: None };
-        let page = self.metadata().query(group_id, query).await?.response;
-        if (!page.objects.is_empty() || page.next_start.is_some())
-            && self
-                .may_move_objects(group_id, has_automatic_backups)
-                .await?
-        {
-            let idle_time = self.state.lifecycle_day_length / IDLE_DAY_DIVISOR;
-            self.merge_group(group_id, idle_time).await?;
+        let has_work = self
+            .metadata()
+            .query(group_id, query)
+            .await
+            .is_ok_and(|page| {
+                !page.response.objects.is_empty() || page.response.next_start.is_some()
+            });
+        if !has_work || !self.is_group_assigned(group_id).await? {
+            return Ok(());
         }
-        Ok(())
+        if self.has_lasting_backup(has_automatic_backups).await? {
+            return Err(MergeError::LastingBackup);
+        }
+        let idle_time = self.state.lifecycle_day_length / IDLE_DAY_DIVISOR;
+        let pass = self.merge_group(group_id, idle_time).await?;
+        pass.last_error.map_or(Ok(()), |error| Err(error.into()))
     }
 
-    /// Merges the objects that have many new chunks, or have not grown for `idle_time`. Returns the
-    /// number of chunks that it wrote.
+    /// Merges the objects that have many new chunks, or have not grown for `idle_time`.
     pub async fn merge_group(
         &self,
         group_id: MetaGroupId,
         idle_time: Duration,
-    ) -> Result<usize, MetadataError> {
-        let mut written_count = 0;
+    ) -> Result<MergePass, MetadataError> {
+        let mut pass = MergePass::default();
         let mut start = None;
         loop {
             let query = queries::Unmerged { start };
@@ -81,7 +108,7 @@ impl Gateway {
                         >= idle_time
             });
             if !page.objects.is_empty() && !self.has_space_for(JobKind::Merge).await? {
-                return Ok(written_count);
+                return Ok(pass);
             }
             let merges = page.objects.into_iter().map(|object| async move {
                 let result = self.merge_object(object.clone()).await;
@@ -90,11 +117,20 @@ impl Gateway {
             let mut results =
                 futures::stream::iter(merges).buffer_unordered(CONCURRENT_OBJECTS_MAX);
             while let Some(result) = results.next().await {
-                written_count += result.unwrap_or(0);
+                match result {
+                    Ok(written_count) => pass.written_chunk_count += written_count,
+                    // A client has deleted or replaced the object.
+                    Err(
+                        OpError::PreconditionFailed
+                        | OpError::NoSuchKey
+                        | OpError::Read(ReadError::NoSuchKey | ReadError::NoSuchVersion),
+                    ) => {}
+                    Err(error) => pass.last_error = Some(error),
+                }
             }
             start = page.next_start;
             if start.is_none() {
-                return Ok(written_count);
+                return Ok(pass);
             }
         }
     }

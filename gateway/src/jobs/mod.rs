@@ -27,6 +27,7 @@ pub(crate) mod restripe;
 mod rewrite;
 
 pub use assignment::COMMAND_GATEWAY_SUFFIX;
+pub use merge::MergePass;
 
 use crate::gateway::Gateway;
 use std::sync::Arc;

@@ -111,17 +111,22 @@ impl Gateway {
 
     /// Whether this gateway may move the metadata group's objects to other stripes. The group must
     /// be assigned to this gateway.
-    ///
-    /// Moving is not allowed if a metadata backup exists but automatic backups are disabled,
-    /// because that backup may never be replaced. After a move, it would point to freed locations,
-    /// even for objects that no client has changed.
     pub(super) async fn may_move_objects(
         &self,
         group_id: MetaGroupId,
         has_automatic_backups: bool,
     ) -> Result<bool, MetadataError> {
         Ok(self.is_group_assigned(group_id).await?
-            && (has_automatic_backups || self.list_backups().await?.newest().is_none()))
+            && !self.has_lasting_backup(has_automatic_backups).await?)
+    }
+
+    /// Whether a metadata backup exists that may never be replaced. After a move, it would point to
+    /// freed locations, even for objects that no client has changed.
+    pub(super) async fn has_lasting_backup(
+        &self,
+        has_automatic_backups: bool,
+    ) -> Result<bool, MetadataError> {
+        Ok(!has_automatic_backups && self.list_backups().await?.newest().is_some())
     }
 
     pub(super) fn group_of_source(&self, source: &SourceVersion) -> MetaGroupId {

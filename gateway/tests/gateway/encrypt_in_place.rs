@@ -554,7 +554,8 @@ async fn appended_object_is_unchanged_by_merging_and_encryption() {
                     .gateway
                     .merge_group(group_id, Duration::ZERO)
                     .await
-                    .unwrap();
+                    .unwrap()
+                    .written_chunk_count;
             }
             assert_eq!(merged_count, 1);
             let scope = EncryptionScope {

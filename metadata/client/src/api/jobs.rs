@@ -60,6 +60,8 @@ pub struct JobReport {
     pub rate: u64,
     pub is_waiting_for_space: bool,
     pub panics: Option<Panics>,
+    /// The latest reason, if several passes in a row have failed.
+    pub failure: Option<String>,
 }
 
 /// A job's panics since its process started.
@@ -79,6 +81,8 @@ pub struct JobSummary {
     pub rate: u64,
     pub is_waiting_for_space: bool,
     pub panics: BTreeMap<Reporter, Panics>,
+    /// One of the processes in which the job keeps failing, and the reason.
+    pub failure: Option<(Reporter, String)>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

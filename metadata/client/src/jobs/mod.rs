@@ -30,7 +30,9 @@ use tokio::time::{Instant, sleep};
 /// Bounds of the delay before a task that has panicked is started again.
 const RESTART_DELAY_MIN: Duration = Duration::from_secs(1);
 const RESTART_DELAY_MAX: Duration = Duration::from_mins(1);
-const PANIC_MESSAGE_CHARS_MAX: usize = 200;
+const MESSAGE_CHARS_MAX: usize = 200;
+/// Fewer failed passes in a row are not reported, since an election or a restart causes some.
+const FAILED_PASSES_MIN: u64 = 6;
 /// A failpoint for tests: the first run of the job that this variable names panics.
 const PANIC_FAILPOINT_VARIABLE: &str = "TENFOUR_PANIC_IN_JOB";
 
@@ -50,6 +52,8 @@ struct JobState {
     is_waiting_for_space: bool,
     panic_count: u64,
     last_panic: Option<(String, Instant)>,
+    failed_pass_count: u64,
+    failure: Option<String>,
 }
 
 impl Default for JobRegistry {
@@ -83,6 +87,7 @@ impl JobRegistry {
             let report = JobReport {
                 rate: (units as f64 / elapsed.as_secs_f64().max(0.001)) as u64,
                 is_waiting_for_space: state.is_waiting_for_space,
+                failure: state.failure.clone(),
                 panics: state.last_panic.as_ref().map(|(message, at)| Panics {
                     count: state.panic_count,
                     last_message: message.clone(),
@@ -168,15 +173,23 @@ impl Job {
             panic = message,
             "a background job panicked; restarting it"
         );
-        let printable = message
-            .chars()
-            .map(|c| if c.is_control() { ' ' } else { c });
         let mut state = self.state();
         state.panic_count += 1;
-        state.last_panic = Some((
-            printable.take(PANIC_MESSAGE_CHARS_MAX).collect(),
-            Instant::now(),
-        ));
+        state.last_panic = Some((to_status_text(&message), Instant::now()));
+    }
+
+    /// Makes `status` warn while the job's passes keep failing.
+    pub fn record_pass(&self, result: Result<(), String>) {
+        let mut state = self.state();
+        let Err(reason) = result else {
+            state.failed_pass_count = 0;
+            state.failure = None;
+            return;
+        };
+        state.failed_pass_count += 1;
+        if state.failed_pass_count >= FAILED_PASSES_MIN {
+            state.failure = Some(to_status_text(&reason));
+        }
     }
 
     async fn wait_until_paused(&self, should_be_paused: bool) {
@@ -229,6 +242,13 @@ impl Job {
     pub fn set_waiting_for_space(&self, is_waiting: bool) {
         self.state().is_waiting_for_space = is_waiting;
     }
+}
+
+fn to_status_text(message: &str) -> String {
+    let chars = message.chars().take(MESSAGE_CHARS_MAX);
+    chars
+        .map(|c| if c.is_control() { ' ' } else { c })
+        .collect()
 }
 
 #[cfg(test)]
@@ -284,6 +304,24 @@ mod tests {
             },
         );
         runs.recv().await.unwrap();
+    }
+
+    #[test]
+    fn failure_is_reported_only_while_it_persists() {
+        let job = Job::new(Arc::default(), JobKind::Merge);
+        let failure = || {
+            job.registry.take_reports(Duration::ZERO)["merge"]
+                .failure
+                .clone()
+        };
+        for _ in 0..2 {
+            for _ in 0..FAILED_PASSES_MIN {
+                assert_eq!(failure(), None);
+                job.record_pass(Err("no\nkey".into()));
+            }
+            assert_eq!(failure().as_deref(), Some("no key"));
+            job.record_pass(Ok(()));
+        }
     }
 
     #[tokio::test]

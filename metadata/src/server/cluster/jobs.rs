@@ -32,6 +32,9 @@ impl JobMonitor {
                 summary.process_count += 1;
                 summary.rate = summary.rate.saturating_add(report.rate);
                 summary.is_waiting_for_space |= report.is_waiting_for_space;
+                if let Some(reason) = &report.failure {
+                    summary.failure = Some((reporter.clone(), reason.clone()));
+                }
                 summary.panics.extend(
                     report
                         .panics
