@@ -269,7 +269,7 @@ fn encode_error(error: postcard::Error) -> TableError {
     TableError::Corrupt(format!("failed to encode a metadata row: {error}"))
 }
 
-pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, TableError> {
+pub(super) fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, TableError> {
     match bytes.split_first() {
         Some((&ROW_FORMAT_VERSION, body)) => match postcard::take_from_bytes(body) {
             Ok((value, [])) => Ok(value),

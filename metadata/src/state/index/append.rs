@@ -1,7 +1,7 @@
 //! Applies appends. Everything that depends on the existing object is checked here, so a gateway
 //! needs no lookup before it writes.
 
-use super::chunks::{self, AppendState, LastAppend};
+use super::chunks::{self, AppendState};
 use super::insertion::VersionInsertion;
 use super::query::load_part_row;
 use super::usage::{self, UsageRow};
@@ -41,13 +41,12 @@ pub(super) fn append(
     let mut state = AppendState::default();
     let row = if let Some(mut row) = VersionRow::get(txn.table, &row_key)? {
         state = AppendState::load(txn.table, row.manifest.version)?;
-        let original = state
-            .last_appends
-            .iter()
-            .find(|last| Some(last.writer) == append.writer && last.digest == digest_of(append));
+        let original = state.last_appends.iter().find(|[writer, digest, _]| {
+            Some(u128::from_be_bytes(*writer)) == append.writer && *digest == digest_of(append)
+        });
         match original {
             Some(_) if is_planted(Bug::AppendDuplicated) => {}
-            Some(last) => return Ok(Ok(IndexSuccess::Appended(last.etag))),
+            Some([.., etag]) => return Ok(Ok(IndexSuccess::Appended(to_etag(*etag)))),
             None if append.offset < row.manifest.size && is_planted(Bug::AppendLost) => {
                 return Ok(Ok(IndexSuccess::Appended(row.manifest.etag)));
             }
@@ -290,14 +289,10 @@ fn record_append(
     }: &VersionRow,
     mut state: AppendState,
 ) -> Result<(), TableError> {
-    if let Some(writer) = append.writer {
-        state.last_appends.retain(|last| last.writer != writer);
+    if let Some(writer) = append.writer.map(u128::to_be_bytes) {
+        state.last_appends.retain(|[other, ..]| *other != writer);
         state.last_appends.truncate(WRITERS_MAX - 1);
-        let last = LastAppend {
-            writer,
-            digest: digest_of(append),
-            etag: manifest.etag,
-        };
+        let last = [writer, digest_of(append), manifest.etag.md5];
         state.last_appends.insert(0, last);
     }
     // Merging would need the client's key.
@@ -322,11 +317,15 @@ fn matching_checksum(manifest: &Manifest, checksums: &[Checksum]) -> Option<Chec
 }
 
 /// The suffix `-1` keeps clients from comparing the ETag with an MD5.
-fn next_etag(previous: [u8; 16], append: &Append) -> ETag {
+fn to_etag(md5: [u8; 16]) -> ETag {
     ETag {
-        md5: hash(&[previous, append.manifest.etag.md5].concat()),
+        md5,
         parts: Some(1),
     }
+}
+
+fn next_etag(previous: [u8; 16], append: &Append) -> ETag {
+    to_etag(hash(&[previous, append.manifest.etag.md5].concat()))
 }
 
 fn digest_of(append: &Append) -> [u8; 16] {

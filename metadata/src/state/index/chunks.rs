@@ -12,7 +12,7 @@ use crate::state::rows;
 use crate::table::{ScanControl, Space, Table, TableError, TableMut};
 use serde::{Deserialize, Serialize};
 use tenfour_metadata_client::api::index::{CHUNKS_MAX, Chunk};
-use tenfour_types::{Body, Checksum, CommandId, ETag, Extent, Manifest};
+use tenfour_types::{Body, Checksum, CommandId, Extent, Manifest};
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct ChunkRow {
@@ -20,28 +20,32 @@ pub(super) struct ChunkRow {
     pub(super) extents: Vec<Extent>,
 }
 
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Default)]
 pub(super) struct AppendState {
     /// See `UnmergedObject`.
     pub(super) merged_below: u64,
     /// If this is not zero, the object has an `UNMERGED` row.
     pub(super) new_append_count: u64,
-    /// Each recent writer's last append, newest first.
+    /// Each recent writer's last append, newest first. Every append rewrites them, so they follow
+    /// the row's other fields as raw bytes.
     pub(super) last_appends: Vec<LastAppend>,
 }
 
-#[derive(Serialize, Deserialize)]
-pub(super) struct LastAppend {
-    pub(super) writer: u128,
-    /// A hash of the append's offset, length and CRCs.
-    pub(super) digest: [u8; 16],
-    pub(super) etag: ETag,
-}
+/// The writer's id, a hash of the append's offset, length and CRCs, and the ETag that it produced.
+pub(super) type LastAppend = [[u8; 16]; 3];
 
 impl AppendState {
     pub(super) fn load(table: &dyn Table, version: CommandId) -> Result<Self, TableError> {
         let row_key = keys::state_of_version(tag::APPEND_STATE, version);
-        Ok(rows::get(table, Space::State, &row_key)?.unwrap_or_default())
+        let Some(row) = table.get(Space::State, &row_key)? else {
+            return Ok(Self::default());
+        };
+        let (merged_below, new_append_count, bytes): (_, _, &[u8]) = rows::decode(&row)?;
+        Ok(Self {
+            merged_below,
+            new_append_count,
+            last_appends: bytes.as_chunks().0.as_chunks().0.to_vec(),
+        })
     }
 
     pub(super) fn save(
@@ -49,8 +53,12 @@ impl AppendState {
         table: &mut dyn TableMut,
         version: CommandId,
     ) -> Result<(), TableError> {
+        let bytes = self.last_appends.as_flattened().as_flattened();
+        let mut row = rows::encode(&(self.merged_below, self.new_append_count, bytes.len()))?;
+        row.extend_from_slice(bytes);
         let row_key = keys::state_of_version(tag::APPEND_STATE, version);
-        rows::put(table, Space::State, row_key, self)
+        table.put(Space::State, row_key, row);
+        Ok(())
     }
 }
 
