@@ -324,8 +324,14 @@ fn to_etag(md5: [u8; 16]) -> ETag {
     }
 }
 
+/// The gateway gives each append a random ETag.
 fn next_etag(previous: [u8; 16], append: &Append) -> ETag {
-    to_etag(hash(&[previous, append.manifest.etag.md5].concat()))
+    let random = u128::from_be_bytes(append.manifest.etag.md5);
+    to_etag(
+        random
+            .wrapping_add(u128::from_be_bytes(previous))
+            .to_be_bytes(),
+    )
 }
 
 fn digest_of(append: &Append) -> [u8; 16] {
@@ -333,14 +339,6 @@ fn digest_of(append: &Append) -> [u8; 16] {
         .map(u64::to_be_bytes)
         .concat();
     bytes.extend(append.crcs.iter().flat_map(|crc| &crc.value));
-    hash(&bytes)
-}
-
-fn hash(bytes: &[u8]) -> [u8; 16] {
-    let mut digest = [0; 16];
-    blake3::Hasher::new()
-        .update(bytes)
-        .finalize_xof()
-        .fill(&mut digest);
-    digest
+    let hash = blake3::hash(&bytes);
+    std::array::from_fn(|index| hash.as_bytes()[index])
 }
