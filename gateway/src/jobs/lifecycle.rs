@@ -97,6 +97,7 @@ impl LifecycleScanner {
     }
 
     async fn run_daily_scans(&self, group_id: MetaGroupId) {
+        let job = self.gateway.metadata().job(JobKind::Lifecycle);
         let mut stall_detector = StallDetector::default();
         loop {
             sleep(
@@ -104,22 +105,14 @@ impl LifecycleScanner {
                     .clamp(POLL_INTERVAL_RANGE.0, POLL_INTERVAL_RANGE.1),
             )
             .await;
-            if self.next_bucket_with_rules(BucketId(0)).is_none() {
-                continue;
-            }
-            match self.scan_if_due(group_id, &mut stall_detector).await {
-                Ok(()) => {}
+            let result = match self.scan_if_due(group_id, &mut stall_detector).await {
                 Err(ScanError::TakenOver) => {
                     tracing::debug!(group = %group_id, "another gateway has taken over the lifecycle scan");
+                    Ok(())
                 }
-                Err(error) => {
-                    tracing::warn!(
-                        group = %group_id,
-                        %error,
-                        "lifecycle scan failed; a later scan will remove the expired objects"
-                    );
-                }
-            }
+                result => result,
+            };
+            job.record_pass(group_id, result);
         }
     }
 
@@ -130,6 +123,9 @@ impl LifecycleScanner {
         group_id: MetaGroupId,
         stall_detector: &mut StallDetector,
     ) -> Result<(), ScanError> {
+        if self.next_bucket_with_rules(BucketId(0)).is_none() {
+            return Ok(());
+        }
         // The semaphore is closed only at shutdown.
         let Ok(_permit) = self.scan_permits.acquire().await else {
             return Ok(());

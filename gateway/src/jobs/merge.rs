@@ -51,17 +51,16 @@ impl Gateway {
     /// Merges the objects of the metadata groups that are assigned to this gateway.
     pub(super) async fn merge_continuously(self, has_automatic_backups: bool) {
         let day_length = self.state.lifecycle_day_length;
+        let job = self.metadata().job(JobKind::Merge);
         loop {
             sleep((day_length / PASSES_PER_DAY).max(PASS_INTERVAL_MIN)).await;
             if self.metadata().level() < APPEND_LEVEL {
                 continue;
             }
-            let mut result = Ok(());
             for group_id in self.metadata().index_groups() {
-                let group_result = self.merge_if_allowed(group_id, has_automatic_backups).await;
-                result = result.and(group_result.map_err(|error| error.to_string()));
+                let result = self.merge_if_allowed(group_id, has_automatic_backups).await;
+                job.record_pass(group_id, result);
             }
-            self.metadata().job(JobKind::Merge).record_pass(result);
         }
     }
 
@@ -71,15 +70,9 @@ impl Gateway {
         has_automatic_backups: bool,
     ) -> Result<(), MergeError> {
         // Most groups have nothing to merge, and this query is cheaper than the cluster's status.
-        // `status` has a finding of its own for a group that does not respond.
         let query = queries::Unmerged { start: None };
-        let has_work = self
-            .metadata()
-            .query(group_id, query)
-            .await
-            .is_ok_and(|page| {
-                !page.response.objects.is_empty() || page.response.next_start.is_some()
-            });
+        let page = self.metadata().query(group_id, query).await?.response;
+        let has_work = !page.objects.is_empty() || page.next_start.is_some();
         if !has_work || !self.is_group_assigned(group_id).await? {
             return Ok(());
         }

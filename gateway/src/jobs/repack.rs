@@ -29,8 +29,8 @@ use tenfour_types::level::REPACKING_LEVEL;
 use tenfour_types::{Checksum, ChecksumKind, MetaGroupId};
 use tokio::time::{Instant, sleep};
 
-/// The first scan starts one day divided by this number after the gateway starts.
-const START_DELAY_DAY_DIVISOR: u32 = 24;
+/// The first scan starts an hour after the gateway, and a failed one is repeated after an hour.
+const POLLS_PER_DAY: u32 = 24;
 /// Rows scanned per query.
 const ROWS_PER_PAGE: u32 = 1000;
 /// The pause after a page is this multiple of the time that the page took, up to `PAUSE_MAX`.
@@ -43,17 +43,23 @@ impl Gateway {
     /// Repacks the metadata groups that are assigned to this gateway, once a day.
     pub(super) async fn repack_daily(self, has_automatic_backups: bool) {
         let day_length = self.state.lifecycle_day_length;
-        sleep(day_length / START_DELAY_DAY_DIVISOR).await;
+        let job = self.metadata().job(JobKind::Repack);
+        let mut next_pass_times = BTreeMap::new();
         loop {
+            sleep(day_length / POLLS_PER_DAY).await;
             for group_id in self.metadata().index_groups() {
-                if let Err(error) = self
-                    .repack_if_allowed(group_id, has_automatic_backups)
-                    .await
-                {
-                    tracing::warn!(group = %group_id, %error, "failed to repack small objects into full stripes; will retry");
+                let next_pass_at = next_pass_times.entry(group_id).or_insert_with(Instant::now);
+                if Instant::now() < *next_pass_at {
+                    continue;
                 }
+                let result = self
+                    .repack_if_allowed(group_id, has_automatic_backups)
+                    .await;
+                if result.is_ok() {
+                    *next_pass_at = Instant::now() + day_length;
+                }
+                job.record_pass(group_id, result);
             }
-            sleep(day_length).await;
         }
     }
 

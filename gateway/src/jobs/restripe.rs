@@ -68,6 +68,7 @@ enum VersionOutcome {
 impl Gateway {
     /// Restripes the metadata groups that are assigned to this gateway, whenever they need it.
     pub(super) async fn restripe_when_needed(self, has_automatic_backups: bool) {
+        let job = self.metadata().job(JobKind::Restripe);
         let mut next_pass_times = BTreeMap::new();
         loop {
             sleep(POLL_INTERVAL.scaled()).await;
@@ -83,17 +84,14 @@ impl Gateway {
                 let next_pass_at = next_pass_times
                     .entry((group_id, shape))
                     .or_insert(first_pass_at);
-                if is_narrowed {
+                let result = if is_narrowed {
                     *next_pass_at = next_pass_at.map(|_| Instant::now());
-                    continue;
-                }
-                let result = self
-                    .restripe_if_due(group_id, shape, next_pass_at, has_automatic_backups)
-                    .await;
-                if let Err(error) = result {
-                    tracing::warn!(group = %group_id, %error, "failed to rewrite objects in the cluster's current stripe shape \
-                             (restriping); will retry");
-                }
+                    Ok(())
+                } else {
+                    self.restripe_if_due(group_id, shape, next_pass_at, has_automatic_backups)
+                        .await
+                };
+                job.record_pass(group_id, result);
             }
         }
     }

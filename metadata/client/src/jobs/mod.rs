@@ -19,11 +19,13 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use std::any::Any;
+use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
-use tenfour_types::Scaled as _;
 use tenfour_types::backoff::Backoff;
+use tenfour_types::{MetaGroupId, Scaled as _};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -52,8 +54,23 @@ struct JobState {
     is_waiting_for_space: bool,
     panic_count: u64,
     last_panic: Option<(String, Instant)>,
-    failed_pass_count: u64,
-    failure: Option<String>,
+    failed_passes: BTreeMap<MetaGroupId, FailedPasses>,
+}
+
+/// The consecutive failed passes of a job over one metadata group.
+#[derive(Default)]
+struct FailedPasses {
+    count: u64,
+    last_reason: String,
+}
+
+impl JobState {
+    fn persistent_failure(&self) -> Option<String> {
+        let mut groups = self.failed_passes.iter();
+        let (group_id, passes) = groups.find(|(_, passes)| passes.count >= FAILED_PASSES_MIN)?;
+        let message = format!("metadata group {}: {}", group_id.0, passes.last_reason);
+        Some(to_status_text(&message))
+    }
 }
 
 impl Default for JobRegistry {
@@ -87,7 +104,7 @@ impl JobRegistry {
             let report = JobReport {
                 rate: (units as f64 / elapsed.as_secs_f64().max(0.001)) as u64,
                 is_waiting_for_space: state.is_waiting_for_space,
-                failure: state.failure.clone(),
+                failure: state.persistent_failure(),
                 panics: state.last_panic.as_ref().map(|(message, at)| Panics {
                     count: state.panic_count,
                     last_message: message.clone(),
@@ -178,17 +195,22 @@ impl Job {
         state.last_panic = Some((to_status_text(&message), Instant::now()));
     }
 
-    /// Makes `status` warn while the job's passes keep failing.
-    pub fn record_pass(&self, result: Result<(), String>) {
+    /// Logs a failed pass over a metadata group, and makes `status` warn while that group's passes
+    /// keep failing.
+    pub fn record_pass(&self, group_id: MetaGroupId, result: Result<(), impl Display>) {
         let mut state = self.state();
-        let Err(reason) = result else {
-            state.failed_pass_count = 0;
-            state.failure = None;
+        let Err(error) = result else {
+            state.failed_passes.remove(&group_id);
             return;
         };
-        state.failed_pass_count += 1;
-        if state.failed_pass_count >= FAILED_PASSES_MIN {
-            state.failure = Some(to_status_text(&reason));
+        let passes = state.failed_passes.entry(group_id).or_default();
+        passes.count += 1;
+        passes.last_reason = error.to_string();
+        let count = passes.count;
+        drop(state);
+        // Some jobs retry every few seconds, so log a lasting failure less and less often.
+        if count.is_power_of_two() {
+            tracing::warn!(job = self.kind.name(), group = %group_id, failures_in_a_row = count, %error, "a background job failed; will retry");
         }
     }
 
@@ -314,13 +336,16 @@ mod tests {
                 .failure
                 .clone()
         };
+        let success = Ok::<(), &str>(());
         for _ in 0..2 {
             for _ in 0..FAILED_PASSES_MIN {
                 assert_eq!(failure(), None);
-                job.record_pass(Err("no\nkey".into()));
+                job.record_pass(MetaGroupId(2), Err("no\nkey"));
+                // A healthy group must not hide the failing one.
+                job.record_pass(MetaGroupId(1), success);
             }
-            assert_eq!(failure().as_deref(), Some("no key"));
-            job.record_pass(Ok(()));
+            assert_eq!(failure().as_deref(), Some("metadata group 2: no key"));
+            job.record_pass(MetaGroupId(2), success);
         }
     }
 
