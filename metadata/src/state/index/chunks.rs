@@ -41,6 +41,11 @@ impl AppendState {
             return Ok(Self::default());
         };
         let (merged_below, new_append_count, bytes): (_, _, &[u8]) = rows::decode(&row)?;
+        if !bytes.len().is_multiple_of(size_of::<LastAppend>()) {
+            return Err(TableError::Corrupt(
+                "the list of an appended object's writers is truncated".into(),
+            ));
+        }
         Ok(Self {
             merged_below,
             new_append_count,
@@ -161,4 +166,30 @@ pub(super) fn free(
         table.remove(Space::State, &keys::state_of_version(tag, version));
     }
     Ok(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::table::MemoryTable;
+    use tenfour_types::LeaseId;
+
+    #[test]
+    fn append_state_with_a_partial_writer_is_corrupt() {
+        let version = CommandId {
+            lease: LeaseId(1),
+            sequence: 1,
+        };
+        let row_key = keys::state_of_version(tag::APPEND_STATE, version);
+        let load = |writer_bytes: usize| {
+            let mut table = MemoryTable::default();
+            let row = rows::encode(&(0_u64, 1_u64, vec![7_u8; writer_bytes])).unwrap();
+            table.put(Space::State, row_key.clone(), row);
+            AppendState::load(&table, version).map(|state| state.last_appends)
+        };
+        assert_eq!(load(96).unwrap(), [[[7; 16]; 3]; 2]);
+        for writer_bytes in [64, 95] {
+            assert!(matches!(load(writer_bytes), Err(TableError::Corrupt(_))));
+        }
+    }
 }
