@@ -14,8 +14,6 @@ pub const GROUP_INLINE_CHARS_MAX: usize = 5_120;
 pub const ROLE_INLINE_CHARS_MAX: usize = 10_240;
 /// Maximum size of a role's trust policy.
 pub const TRUST_POLICY_CHARS_MAX: usize = 2_048;
-/// Maximum total size of the session policies passed to STS for one session.
-pub const SESSION_POLICY_CHARS_MAX: usize = 2_048;
 
 /// Maximum size of any policy in bytes, including whitespace.
 const ANY_POLICY_BYTES_MAX: usize = 128 << 10;

@@ -58,10 +58,6 @@ impl Rejection {
     pub fn message(&self) -> &str {
         &self.message
     }
-    /// Returns whether, and how safely, the request can be retried.
-    pub fn retry_advice(&self) -> Retry {
-        self.retry
-    }
     /// Returns the HTTP status, or `None` to use S3's standard status for the error code.
     pub fn status_override(&self) -> Option<u16> {
         self.status_override
