@@ -298,6 +298,22 @@ impl Connection {
         ))
     }
 
+    /// Fills `destination` from the start of `source` without a READ, so that it need not be pool
+    /// memory. Returns `false` unless this is an unencrypted `shm` connection, `source` is long
+    /// enough, and the bytes are in the peer's pool.
+    ///
+    /// The peer does not check the grant, and may have reused the memory. So trust the bytes only
+    /// once a later READ under the same grant has succeeded.
+    pub fn copy_unchecked(&self, source: Remote, destination: &mut [u8]) -> bool {
+        let Link::Shm(link) = &self.open_link.link else {
+            return false;
+        };
+        self.queue_pair().payload_cipher().is_none()
+            && self.is_connected()
+            && destination.len() <= source.bytes as usize
+            && link.copy_from_peer(source.address, destination)
+    }
+
     /// Waits for space in the send queue, and posts a message of at most [`MESSAGE_BYTES_MAX`]
     /// bytes.
     pub async fn post_send(&self, message: Bytes) -> Result<Completion<()>, OperationError> {

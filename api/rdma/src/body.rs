@@ -10,7 +10,8 @@
 //!   the grant before using the data.
 //! - A READ makes a private copy.
 //!
-//! The data is then copied once into the PUT pipeline's buffer, and hashed there.
+//! The data is then copied once into the PUT pipeline's buffer, and hashed there. A pull over shared
+//! memory skips the private copy, and fills that buffer straight from the client's pool.
 //!
 //! Invariant: `finish` succeeds only if all of these hold:
 //!
@@ -28,7 +29,7 @@ use tenfour_ops::checksum::{MultiChecksumHasher, name};
 use tenfour_ops::pace::SlowClientGuard;
 use tenfour_ops::rejection::Rejection;
 use tenfour_ops::transfer::{BodySummary, ComputedDigests, ObjectSource, SourceError, WriteError};
-use tenfour_rdma::{Buffer, Completion, Grant, Remote, Unsealed};
+use tenfour_rdma::{Buffer, Completion, Grant, Provider, Remote, Unsealed};
 use tenfour_types::limits::PUT_BYTES_MAX;
 use tenfour_types::native::{
     CHUNK_BYTES, Content, GRANTED_CHUNKS_MAX, PULL_RANGES_MAX, ToClient, TransferMode,
@@ -345,10 +346,57 @@ impl PushTransfer<'_> {
 }
 
 impl PullTransfer {
+    async fn read(
+        &mut self,
+        session: &SessionContext,
+        slow_client_guard: &mut SlowClientGuard,
+        output: &mut [u8],
+    ) -> Result<usize, SourceError> {
+        if self.current_chunk.is_none() {
+            if let Some(copied_bytes) = self.copy_from_client_pool(session, output).await {
+                return Ok(copied_bytes);
+            }
+            self.current_chunk = Some(self.next_received_chunk(session, slow_client_guard).await?);
+        }
+        Ok(copy_from_chunk(&mut self.current_chunk, output))
+    }
+
+    /// Returns `None` if the next bytes need a READ. The last byte of a range always does: that
+    /// READ succeeds only if the client's grant has lasted through all the copies before it.
+    async fn copy_from_client_pool(
+        &mut self,
+        session: &SessionContext,
+        output: &mut [u8],
+    ) -> Option<usize> {
+        let connection = &session.sender.connection;
+        if connection.provider() != Provider::Shm || !self.pending_reads.is_empty() {
+            return None;
+        }
+        let range = self.remote_ranges.front_mut()?;
+        let copy_len = output.len().min(range.bytes as usize - 1);
+        if copy_len == 0 {
+            return None;
+        }
+        let remaining = range.subrange(copy_len as u32, range.bytes - copy_len as u32)?;
+        // The copies never wait, so let the request's earlier stripes and other requests run.
+        tokio::task::yield_now().await;
+        connection
+            .copy_unchecked(*range, output.get_mut(..copy_len)?)
+            .then(|| {
+                *range = remaining;
+                copy_len
+            })
+    }
+
     /// Posts as many READs as memory allows, up to `GRANTED_CHUNKS_MAX`. Waits for memory only if
     /// no READ is in flight.
     async fn post_reads(&mut self, session: &SessionContext) -> Result<(), SourceError> {
-        while self.pending_reads.len() < GRANTED_CHUNKS_MAX
+        // Reading ahead would keep the next range from being copied without a READ.
+        let pending_reads_max = match session.sender.connection.provider() {
+            Provider::Shm => 1,
+            _ => GRANTED_CHUNKS_MAX,
+        };
+        while self.pending_reads.len() < pending_reads_max
             && let Some(range) = self.remote_ranges.front_mut()
         {
             let chunk_len = (range.bytes as usize).min(CHUNK_BYTES);
@@ -488,13 +536,8 @@ impl ObjectSource for IncomingBody<'_> {
                 copy_from_chunk(&mut push.current_chunk, output)
             }
             Transfer::Pull(pull, _) => {
-                if pull.current_chunk.is_none() {
-                    pull.current_chunk = Some(
-                        pull.next_received_chunk(self.session, &mut self.slow_client_guard)
-                            .await?,
-                    );
-                }
-                copy_from_chunk(&mut pull.current_chunk, output)
+                pull.read(self.session, &mut self.slow_client_guard, output)
+                    .await?
             }
         };
         let data = output.get(..copied_bytes).unwrap_or_default();

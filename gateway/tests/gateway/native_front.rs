@@ -1356,6 +1356,49 @@ async fn put_with_the_digest_last_is_stored_only_if_that_digest_matches() {
     }
 }
 
+/// Over `shm`, the gateway can copy the right bytes without any grant.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pull_of_several_ranges_is_stored_only_if_all_are_still_granted() {
+    let rdma_server = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
+    let bytes: Vec<u8> = (0..1_500_000_u32)
+        .map(|index| (index % 251) as u8)
+        .collect();
+    let ranges = [0..700_001, 700_001..700_002, 700_002..bytes.len()];
+    for provider in PROVIDERS {
+        let sdk_client = rdma_server.connect_client(provider, ALICE).await;
+        for revoked_index in [None, Some(0), Some(1), Some(2)] {
+            let mut client = RawClient::log_in(&rdma_server.endpoint(provider), ALICE)
+                .await
+                .unwrap();
+            let body = client.copy_to_registered_buffer(&bytes).await;
+            let ttl = Duration::from_secs(60);
+            let mut grants = Vec::from(ranges.clone().map(|range| {
+                let grant = client.connection.grant_read(body.clone(), range, ttl);
+                grant.unwrap()
+            }));
+            let mode = TransferMode::Pull(grants.iter().map(|grant| grant.remote()).collect());
+            if let Some(index) = revoked_index {
+                drop(grants.remove(index));
+            }
+            let key = format!("{provider}-{revoked_index:?}");
+            let operation = put_operation(&bytes, bytes.len() as u64, mode);
+            client
+                .send_request(1, photos_request(&key, operation))
+                .await;
+            let reply = client.receive().await;
+            assert_eq!(
+                matches!(reply, Some(ToClient::Reply { result: Ok(_), .. })),
+                revoked_index.is_none(),
+                "{key}: {reply:?}"
+            );
+            let head = sdk_client
+                .head_object("photos", &key, &GetOptions::default())
+                .await;
+            assert_eq!(head.is_ok(), revoked_index.is_none(), "{key}");
+        }
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_bodies_are_stored_or_rejected_in_both_modes() {
     let rdma_server = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;

@@ -137,8 +137,7 @@ impl ShmLink {
         {
             if let Operation::Read { buffer, source } = &mut oldest_operation.operation {
                 let destination = buffer.get_mut(..source.bytes as usize).unwrap_or_default();
-                let peer_pool_offset = source.address.wrapping_sub(ADDRESS_BASE);
-                if !self.peer_pool.copy_out(peer_pool_offset, destination) {
+                if !self.copy_from_peer(source.address, destination) {
                     return Err(OperationError::RemoteOperation);
                 }
                 ring_producer.finished_read_count += 1;
@@ -156,6 +155,12 @@ impl ShmLink {
         self.reaped_count
             .fetch_max(completed_count, Ordering::AcqRel);
         Ok(newly_reaped_count)
+    }
+
+    /// Returns `false` if the range is not in the peer's pool.
+    pub(crate) fn copy_from_peer(&self, address: u64, destination: &mut [u8]) -> bool {
+        let peer_pool_offset = address.wrapping_sub(ADDRESS_BASE);
+        self.peer_pool.copy_out(peer_pool_offset, destination)
     }
 
     /// Moves backlogged operations into the ring, in order, while they fit.
