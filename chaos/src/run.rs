@@ -23,6 +23,7 @@ use crate::checks::handles;
 use crate::checks::health;
 use crate::checks::intruders::{Intruder, IntruderReport};
 use crate::checks::replicas::ElectionMonitor;
+use crate::checks::shares::ShareWorkload;
 use crate::cluster::{
     BACKUP_INTERVAL, Cluster, ClusterOptions, META_REPLICA_COUNT, create_bucket,
     harness_gateway_config,
@@ -49,7 +50,7 @@ use std::process::Command;
 use std::time::{Duration, SystemTime};
 use tempfile::TempDir;
 use tenfour_daemon::connect::read_local_cluster_section;
-use tenfour_types::level::{APPEND_LEVEL, CACHE_BUCKETS_LEVEL};
+use tenfour_types::level::{APPEND_LEVEL, CACHE_BUCKETS_LEVEL, SHARES_LEVEL};
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, sleep};
 
@@ -409,6 +410,14 @@ async fn run_load_and_faults(
         seed,
     )
     .await?;
+    let metadata_client = tenfour_daemon::connect::connect(&cluster_section).await?;
+    let level = metadata_client.refresh_level().await?.level;
+    // Other seeds cover the default, in which gateways and disks schedule nothing.
+    let mut share_workload = None;
+    if level >= SHARES_LEVEL && seed.is_multiple_of(3) {
+        share_workload =
+            Some(ShareWorkload::start(&metadata_client, &cluster.http_endpoints).await?);
+    }
     let process_count = cluster.running_pids().len();
     let initial_usage = resources::usage_by_process(cluster);
     let deadline = Instant::now() + load_duration;
@@ -458,9 +467,8 @@ async fn run_load_and_faults(
         )?;
         intruder_tasks.spawn_local(unauthorized_client.run(deadline));
     }
-    let metadata_client = tenfour_daemon::connect::connect(&cluster_section).await?;
     let mut append_task = None;
-    if metadata_client.refresh_level().await?.level >= APPEND_LEVEL {
+    if level >= APPEND_LEVEL {
         let workload = AppendWorkload::start(
             metadata_client.clone(),
             &cluster.http_endpoints,
@@ -474,13 +482,15 @@ async fn run_load_and_faults(
         println!("appends: skipped, because the cluster's level is below {APPEND_LEVEL}");
     }
     let mut cache_task = None;
-    if metadata_client.level() >= CACHE_BUCKETS_LEVEL {
+    if level >= CACHE_BUCKETS_LEVEL {
         let workload =
             CacheWorkload::start(metadata_client.clone(), &cluster.http_endpoints).await?;
         cache_task = Some(tokio::task::spawn_local(
             workload.run(seed, CACHE_TICK, deadline),
         ));
     }
+    let share_task =
+        share_workload.map(|workload| tokio::task::spawn_local(workload.run(deadline)));
     let election_monitor_task = tokio::spawn(ElectionMonitor::poll_replicas(
         metadata_client.clone(),
         META_REPLICA_COUNT as usize,
@@ -607,6 +617,12 @@ async fn run_load_and_faults(
         let (counts, violation) = cache_task.await?.finish(true).await;
         println!("{counts}");
         violations.extend(violation);
+    }
+    if let Some(share_task) = share_task {
+        match share_task.await? {
+            Ok(count) => println!("shares: {count} objects stored under a ceiling"),
+            Err(violation) => violations.push(violation),
+        }
     }
     let mut processes_stopped_in_tolerance_check = Vec::new();
     if repair_result.is_ok() {

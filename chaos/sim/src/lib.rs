@@ -91,6 +91,9 @@ struct Arguments {
     /// Also use a cache bucket, whose objects expire and are evicted.
     #[arg(long, conflicts_with = "permanent")]
     cache: bool,
+    /// Also run a user with a weight and ceilings, which turns scheduling on for all users.
+    #[arg(long, conflicts_with = "permanent")]
+    shares: bool,
     /// Inject one fault of a metadata replica and one of a node that never end. The other machines
     /// must serve every request, and restore every stripe.
     #[arg(long, conflicts_with = "faults")]
@@ -154,6 +157,7 @@ impl Arguments {
             ("--remotes", self.remotes),
             ("--appends", self.appends),
             ("--cache", self.cache),
+            ("--shares", self.shares),
             ("--permanent", self.permanent),
         ];
         let set_flags = flags.into_iter().filter(|(_, is_set)| *is_set);

@@ -28,6 +28,7 @@ use tenfour_chaos::checks::convergence::{
 use tenfour_chaos::checks::disks;
 use tenfour_chaos::checks::handles;
 use tenfour_chaos::checks::replicas::ElectionMonitor;
+use tenfour_chaos::checks::shares::ShareWorkload;
 use tenfour_chaos::checks::{self, Violation, spread};
 use tenfour_chaos::cluster::harness_gateway_config;
 use tenfour_chaos::load::direct::DirectReader;
@@ -66,6 +67,7 @@ pub struct RunOptions {
     pub use_direct_reads: bool,
     pub use_backups: bool,
     pub use_cache_bucket: bool,
+    pub use_shares: bool,
     pub use_remotes: bool,
     pub use_appends: bool,
     /// Whether faults never end, in place of those of `fault_spec`.
@@ -92,6 +94,8 @@ pub struct RunResult {
     pub faults: Vec<Fault>,
     pub append_counts: Option<AppendCounts>,
     pub cache_counts: Option<CacheCounts>,
+    /// Objects that the user with a ceiling stored and read back.
+    pub throttled_object_count: Option<u32>,
     pub violations: Vec<Violation>,
 }
 
@@ -166,6 +170,10 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
         cache_workload =
             Some(CacheWorkload::start(metadata.clone(), &cluster.s3_endpoints()).await?);
     }
+    let mut share_workload = None;
+    if options.use_shares {
+        share_workload = Some(ShareWorkload::start(&metadata, &cluster.s3_endpoints()).await?);
+    }
     kernel::trace_message("the cluster is up; starting the load");
     let history_recorder = HistoryRecorder::default();
     let mut append_workload = None;
@@ -199,6 +207,8 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
         direct_reader.map(|reader| tokio::task::spawn_local(reader.run(load_end)));
     let cache_task = cache_workload
         .map(|workload| tokio::task::spawn_local(workload.run(seed, CACHE_TICK, load_end)));
+    let share_task =
+        share_workload.map(|workload| tokio::task::spawn_local(workload.run(load_end)));
     let remote_task =
         remote_workload.map(|workload| tokio::task::spawn_local(workload.run(load_end)));
     let append_task = append_workload
@@ -304,6 +314,13 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
         let (counts, violation) = cache_task.await?.finish(are_clocks_correct).await;
         cache_counts = Some(counts);
         violations.extend(violation);
+    }
+    let mut throttled_object_count = None;
+    if let Some(share_task) = share_task {
+        match share_task.await? {
+            Ok(count) => throttled_object_count = Some(count),
+            Err(violation) => violations.push(violation),
+        }
     }
     if let Some(remote_task) = remote_task {
         violations.extend(remote_task.await?.finish().await);
@@ -419,6 +436,7 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
         faults: faults.clone(),
         append_counts: append_workload.as_ref().map(AppendWorkload::counts),
         cache_counts,
+        throttled_object_count,
         violations,
     })
 }

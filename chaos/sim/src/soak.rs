@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 /// The options that successive seeds use in turn.
-const PROFILES: [&str; 16] = [
+const PROFILES: [&str; 17] = [
     "--load-s 3 --clients 2 --bytes-max 256KiB",
     "--load-s 3 --clients 2 --bytes-max 512KiB --nodes 3",
     "--load-s 1 --clients 2 --bytes-max 256KiB --plain --permanent",
@@ -26,6 +26,7 @@ const PROFILES: [&str; 16] = [
     "--load-s 3 --clients 1 --bytes-max 10KiB --plain --appends --nodes 3 --faults split,kill,late",
     "--load-s 3 --clients 1 --bytes-max 10KiB --plain --cache --nodes 3 --backups",
     "--load-s 3 --clients 1 --bytes-max 10KiB --plain --cache --nodes 3 --faults split,kill,power-cut",
+    "--load-s 3 --clients 2 --bytes-max 256KiB --plain --shares --nodes 3",
 ];
 
 /// Options of `tenfour-sim soak`.

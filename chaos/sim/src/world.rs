@@ -124,6 +124,7 @@ pub fn run_in_process(arguments: &Arguments) -> Result<bool> {
         use_remotes: arguments.remotes,
         use_appends: arguments.appends,
         use_cache_bucket: arguments.cache,
+        use_shares: arguments.shares,
         has_permanent_faults: arguments.permanent,
         fault_spec: arguments.fault_spec(),
         time_scale: arguments.timeout_scale,
@@ -177,6 +178,9 @@ fn format_summary(
     );
     if let Some(counts) = &result.cache_counts {
         let _ = writeln!(summary, "  {counts}");
+    }
+    if let Some(count) = result.throttled_object_count {
+        let _ = writeln!(summary, "  shares: {count} objects stored under a ceiling");
     }
     if let Some(counts) = result.append_counts {
         let _ = writeln!(summary, "  {counts}");

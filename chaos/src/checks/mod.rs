@@ -14,6 +14,7 @@ pub mod listing;
 pub mod permissions;
 pub mod register;
 pub mod replicas;
+pub mod shares;
 pub mod spread;
 pub mod versions;
 
