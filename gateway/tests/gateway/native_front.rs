@@ -1376,7 +1376,8 @@ async fn pull_of_several_ranges_is_stored_only_if_all_are_still_granted() {
                 let grant = client.connection.grant_read(body.clone(), range, ttl);
                 grant.unwrap()
             }));
-            let mode = TransferMode::Pull(grants.iter().map(|grant| grant.remote()).collect());
+            let mode =
+                TransferMode::Pull(grants.iter().map(tenfour_rdma::ReadGrant::remote).collect());
             if let Some(index) = revoked_index {
                 drop(grants.remove(index));
             }
