@@ -38,7 +38,7 @@ pub struct MergePass {
 #[derive(thiserror::Error, Debug)]
 enum MergeError {
     #[error(
-        "merging would invalidate the metadata backup, which is never replaced; turn on automatic backups"
+        "merging would invalidate the last metadata backup, and automatic backups are off; set `metadata_backup_every`"
     )]
     LastingBackup,
     #[error(transparent)]

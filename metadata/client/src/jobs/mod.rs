@@ -200,7 +200,10 @@ impl Job {
     pub fn record_pass(&self, group_id: MetaGroupId, result: Result<(), impl Display>) {
         let mut state = self.state();
         let Err(error) = result else {
-            state.failed_passes.remove(&group_id);
+            if state.failed_passes.remove(&group_id).is_some() {
+                drop(state);
+                tracing::info!(job = self.kind.name(), group = %group_id, "a background job no longer fails");
+            }
             return;
         };
         let passes = state.failed_passes.entry(group_id).or_default();
