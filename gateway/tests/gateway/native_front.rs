@@ -1383,9 +1383,12 @@ async fn pull_of_several_ranges_is_stored_only_if_all_are_still_granted() {
             }
             let key = format!("{provider}-{revoked_index:?}");
             let operation = put_operation(&bytes, bytes.len() as u64, mode);
-            client
-                .send_request(1, photos_request(&key, operation))
-                .await;
+            let frame = client.build_frame(&ToGateway::Request {
+                request_id: 1,
+                request: photos_request(&key, operation),
+            });
+            // A READ of a revoked grant breaks the connection, perhaps before this SEND completes.
+            let _ = client.connection.send(frame.into()).await;
             let reply = client.receive().await;
             assert_eq!(
                 matches!(reply, Some(ToClient::Reply { result: Ok(_), .. })),
