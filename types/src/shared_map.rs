@@ -1,9 +1,12 @@
-//! An ordered map with structural sharing: a copy-on-write B-tree whose clones share all unmodified
-//! nodes.
+//! An ordered map whose clones share all unmodified tree nodes, built on `immutable_chunkmap`.
 //!
-//! Cloning is O(1), a change is O(log n), and [`SharedMap::diff`] visits only the nodes that two
-//! maps do not share. The map serializes like a `BTreeMap`.
+//! Cloning is O(1), a change is O(log n), and [`SharedMap::diff`] skips the subtrees that two maps
+//! share. The map serializes like a `BTreeMap`.
+//!
+//! The library's own `diff` and `range` take linear time, so these walk its nodes instead.
 
+use self::Unvisited::{Entry, Subtree};
+use immutable_chunkmap::map::{Map, NodeRef};
 use serde::ser::SerializeMap as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::borrow::Borrow;
@@ -13,180 +16,24 @@ use std::fmt;
 use std::ops::{Bound, Index, RangeBounds};
 use std::sync::Arc;
 
-/// A tree node is split when it has more than this many slots. A slot is a key together with its
-/// value or child node.
-const NODE_SLOTS_MAX: usize = 32;
-/// A node with fewer than this many slots is merged with a sibling.
-const NODE_SLOTS_MIN: usize = NODE_SLOTS_MAX / 4;
+const NODE_ENTRIES_MAX: usize = 16;
 
 /// An ordered map that is cheap to clone and to compare with its clones.
-pub struct SharedMap<K, V> {
-    root: Node<K, V>,
-    len: usize,
-}
+// A change clones neighbouring keys and values, which the `Arc`s make cheap.
+pub struct SharedMap<K: Ord, V>(Map<Arc<K>, Arc<V>, NODE_ENTRIES_MAX>);
 
-/// A tree node: a list of slots sorted by key. In a leaf, every slot holds a value. In an inner
-/// node, every slot holds a child node. Only the root may be empty.
-type Node<K, V> = Arc<Vec<Slot<K, V>>>;
-
-struct Slot<K, V> {
-    /// The key of the value, or the smallest key in the subtree.
-    key: Arc<K>,
-    content: Content<K, V>,
-}
-
-enum Content<K, V> {
-    Value(Arc<V>),
-    Node(Node<K, V>),
-}
-
-impl<K, V> Clone for Slot<K, V> {
-    fn clone(&self) -> Self {
-        let content = match &self.content {
-            Content::Value(value) => Content::Value(Arc::clone(value)),
-            Content::Node(node) => Content::Node(Arc::clone(node)),
-        };
-        Self {
-            key: Arc::clone(&self.key),
-            content,
-        }
-    }
-}
-
-impl<K, V> Slot<K, V> {
-    /// Packs `slots` into tree nodes, and returns the slots that link those nodes into their
-    /// parent. Normally builds one node. Builds two if `slots` exceeds `NODE_SLOTS_MAX`, and none
-    /// if it is empty.
-    fn into_parent_slots(mut slots: Vec<Self>) -> impl Iterator<Item = Self> {
-        let upper_half = if slots.len() > NODE_SLOTS_MAX {
-            slots.split_off(slots.len() / 2)
-        } else {
-            Vec::new()
-        };
-        [slots, upper_half].into_iter().filter_map(|slots| {
-            Some(Self {
-                key: Arc::clone(&slots.first()?.key),
-                content: Content::Node(Arc::new(slots)),
-            })
-        })
-    }
-
-    fn is_shared_with(&self, other: &Self) -> bool {
-        match (&self.content, &other.content) {
-            (Content::Value(this_value), Content::Value(other_value)) => {
-                Arc::ptr_eq(this_value, other_value)
-            }
-            (Content::Node(this_node), Content::Node(other_node)) => {
-                Arc::ptr_eq(this_node, other_node)
-            }
-            _ => false,
-        }
-    }
-}
-
-/// Returns the index of the only slot whose value or subtree can contain `key`.
-fn find_slot_index<K: Borrow<Q>, V, Q: Ord + ?Sized>(slots: &[Slot<K, V>], key: &Q) -> usize {
-    slots
-        .partition_point(|slot| K::borrow(&slot.key) <= key)
-        .saturating_sub(1)
-}
-
-/// Restores the B-tree invariants after the child at `child_index` has changed. Splits the child if
-/// it is too large, and merges it with a sibling if it is too small. Otherwise only updates the
-/// child's smallest key in `slots`.
-fn rebalance_child<K, V>(slots: &mut Vec<Slot<K, V>>, child_index: usize) {
-    let Slot {
-        key,
-        content: Content::Node(child),
-    } = &mut slots[child_index]
-    else {
-        return;
-    };
-    let children_to_repack = match child.len() {
-        NODE_SLOTS_MIN..=NODE_SLOTS_MAX => {
-            *key = Arc::clone(&child[0].key);
-            return;
-        }
-        0..NODE_SLOTS_MIN => {
-            child_index.saturating_sub(1)..(child_index.saturating_sub(1) + 2).min(slots.len())
-        }
-        _ => child_index..child_index + 1,
-    };
-    let first_child_index = children_to_repack.start;
-    let mut merged_slots = Vec::new();
-    for slot in slots.drain(children_to_repack) {
-        if let Content::Node(node) = slot.content {
-            merged_slots.extend(Arc::unwrap_or_clone(node));
-        }
-    }
-    slots.splice(
-        first_child_index..first_child_index,
-        Slot::into_parent_slots(merged_slots),
-    );
-}
-
-fn insert_into_subtree<K: Ord, V>(node: &mut Node<K, V>, key: K, value: V) -> Option<Arc<V>> {
-    let slots = Arc::make_mut(node);
-    let insert_index = slots.partition_point(|slot| *slot.key <= key);
-    let slot_index = insert_index.saturating_sub(1);
-    match slots.get_mut(slot_index) {
-        Some(Slot {
-            content: Content::Node(child),
-            ..
-        }) => {
-            let old_value = insert_into_subtree(child, key, value);
-            rebalance_child(slots, slot_index);
-            old_value
-        }
-        Some(Slot {
-            key: existing_key,
-            content: Content::Value(stored_value),
-        }) if **existing_key == key => Some(std::mem::replace(stored_value, Arc::new(value))),
-        _ => {
-            slots.insert(
-                insert_index,
-                Slot {
-                    key: Arc::new(key),
-                    content: Content::Value(Arc::new(value)),
-                },
-            );
-            None
-        }
-    }
-}
-
-/// Removes `key`, which must be in the subtree, and returns its value.
-fn remove_from_subtree<K: Borrow<Q>, V, Q: Ord + ?Sized>(node: &mut Node<K, V>, key: &Q) -> Arc<V> {
-    let slots = Arc::make_mut(node);
-    let slot_index = find_slot_index(slots, key);
-    match &mut slots[slot_index].content {
-        Content::Node(child) => {
-            let old_value = remove_from_subtree(child, key);
-            rebalance_child(slots, slot_index);
-            old_value
-        }
-        Content::Value(stored_value) => {
-            let old_value = Arc::clone(stored_value);
-            slots.remove(slot_index);
-            old_value
-        }
-    }
-}
-
-impl<K, V> SharedMap<K, V> {
+impl<K: Ord, V> SharedMap<K, V> {
     pub fn len(&self) -> usize {
-        self.len
+        self.0.len()
     }
 
     pub fn is_empty(&self) -> bool {
-        self.len == 0
+        self.len() == 0
     }
 
     /// The entries, ordered by key.
     pub fn iter(&self) -> Iter<'_, K, V> {
-        Iter {
-            unvisited_stack: vec![&self.root[..]],
-        }
+        Iter(Vec::from_iter(self.0.root().map(Arc::new).map(Subtree)))
     }
 
     /// The keys, in order.
@@ -198,21 +45,30 @@ impl<K, V> SharedMap<K, V> {
     pub fn values(&self) -> impl Iterator<Item = &V> + Clone {
         self.iter().map(|(_, value)| value)
     }
-}
 
-impl<K: Ord, V> SharedMap<K, V> {
+    /// The library cannot search by `Q`, because `Arc<K>` is not `Borrow<Q>`.
+    fn find<Q: Ord + ?Sized>(&self, key: &Q) -> Option<(&Arc<K>, &Arc<V>)>
+    where
+        K: Borrow<Q>,
+    {
+        let mut next_node = self.0.root();
+        let mut candidate = None;
+        while let Some(node) = next_node {
+            if key < K::borrow(node.pairs().next()?.0) {
+                next_node = node.left();
+            } else {
+                next_node = node.right();
+                candidate = Some(node.pairs());
+            }
+        }
+        candidate?.find(|(stored_key, _)| K::borrow(stored_key) == key)
+    }
+
     pub fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&V>
     where
         K: Borrow<Q>,
     {
-        let mut slots = &self.root[..];
-        loop {
-            let slot = slots.get(find_slot_index(slots, key))?;
-            match &slot.content {
-                Content::Node(child) => slots = child,
-                Content::Value(value) => return (K::borrow(&slot.key) == key).then_some(&**value),
-            }
-        }
+        self.find(key).map(|(_, value)| &**value)
     }
 
     /// Returns the value of `key` for modification. A value that is shared with another map is
@@ -222,16 +78,8 @@ impl<K: Ord, V> SharedMap<K, V> {
         K: Borrow<Q>,
         V: Clone,
     {
-        self.get(key)?;
-        let mut node = &mut self.root;
-        loop {
-            let slots = Arc::make_mut(node);
-            let slot_index = find_slot_index(slots, key);
-            match &mut slots[slot_index].content {
-                Content::Node(child) => node = child,
-                Content::Value(value) => return Some(Arc::make_mut(value)),
-            }
-        }
+        let key = Arc::clone(self.find(key)?.0);
+        self.0.get_mut_cow::<Arc<K>>(&key).map(Arc::make_mut)
     }
 
     pub fn contains_key<Q: Ord + ?Sized>(&self, key: &Q) -> bool
@@ -243,13 +91,7 @@ impl<K: Ord, V> SharedMap<K, V> {
 
     /// Inserts `value`, and returns the previous value of `key`.
     pub fn insert(&mut self, key: K, value: V) -> Option<Arc<V>> {
-        let old_value = insert_into_subtree(&mut self.root, key, value);
-        self.len += usize::from(old_value.is_none());
-        if self.root.len() > NODE_SLOTS_MAX {
-            let slots = Arc::unwrap_or_clone(std::mem::take(&mut self.root));
-            self.root = Arc::new(Slot::into_parent_slots(slots).collect());
-        }
-        old_value
+        self.0.insert_cow(Arc::new(key), Arc::new(value))
     }
 
     /// Removes `key`, and returns its value.
@@ -257,19 +99,8 @@ impl<K: Ord, V> SharedMap<K, V> {
     where
         K: Borrow<Q>,
     {
-        self.get(key)?;
-        let old_value = remove_from_subtree(&mut self.root, key);
-        self.len -= 1;
-        while let [
-            Slot {
-                content: Content::Node(only_child),
-                ..
-            },
-        ] = &self.root[..]
-        {
-            self.root = Arc::clone(only_child);
-        }
-        Some(old_value)
+        let key = Arc::clone(self.find(key)?.0);
+        self.0.remove_cow::<Arc<K>>(&key)
     }
 
     /// Inserts `value`, or removes `key` if `value` is `None`.
@@ -297,23 +128,24 @@ impl<K: Ord, V> SharedMap<K, V> {
     where
         K: Borrow<Q>,
     {
-        let mut iter = self.iter();
-        if let Bound::Included(start) | Bound::Excluded(start) = range.start_bound() {
-            while let Some(slots) = iter.unvisited_stack.pop() {
-                let remaining_slots = &slots[find_slot_index(slots, start)..];
-                iter.unvisited_stack.push(remaining_slots);
-                match remaining_slots.first() {
-                    Some(Slot {
-                        content: Content::Node(_),
-                        ..
-                    }) => iter.descend(),
-                    Some(slot) if !range.contains(K::borrow(&slot.key)) => {
-                        iter.skip_slot();
-                        break;
-                    }
-                    _ => break,
-                }
-            }
+        let is_before_start = |key: &Q| match range.start_bound() {
+            Bound::Included(start) => key < start,
+            Bound::Excluded(start) => key <= start,
+            Bound::Unbounded => false,
+        };
+        let mut iter = Iter::<K, V>(Vec::new());
+        let mut next_node = self.0.root();
+        while let Some(node) = next_node {
+            let skipped_count = node
+                .pairs()
+                .take_while(|(key, _)| is_before_start(K::borrow(key)))
+                .count();
+            next_node = if skipped_count == node.len() {
+                node.right()
+            } else {
+                iter.push_entries_and_right_subtree(&node, skipped_count);
+                node.left()
+            };
         }
         iter.take_while(move |(key, _)| range.contains(K::borrow(key)))
     }
@@ -331,47 +163,39 @@ impl<K: Ord, V> SharedMap<K, V> {
         let mut right = other.iter();
         std::iter::from_fn(move || {
             loop {
-                let (left_slot, right_slot) = match (left.peek_slot(), right.peek_slot()) {
-                    (None, None) => return None,
-                    (Some(left_slot), Some(right_slot)) if left_slot.is_shared_with(right_slot) => {
-                        left.skip_slot();
-                        right.skip_slot();
+                let order = match (left.0.last(), right.0.last()) {
+                    (Some(Subtree(left_node)), Some(Subtree(right_node)))
+                        if left_node.identity() == right_node.identity() =>
+                    {
+                        left.0.pop();
+                        right.0.pop();
                         continue;
                     }
-                    // If the keys differ, process only the side with the smaller key.
-                    (Some(left_slot), Some(right_slot)) => match left_slot.key.cmp(&right_slot.key)
-                    {
-                        Ordering::Less => (Some(left_slot), None),
-                        Ordering::Equal => (Some(left_slot), Some(right_slot)),
-                        Ordering::Greater => (None, Some(right_slot)),
-                    },
-                    unpaired_slots => unpaired_slots,
+                    (Some(Subtree(_)), _) | (_, Some(Subtree(_))) => {
+                        left.descend();
+                        right.descend();
+                        continue;
+                    }
+                    (Some(Entry(left_key, _)), Some(Entry(right_key, _))) => {
+                        K::cmp(left_key, right_key)
+                    }
+                    (Some(_), None) => Ordering::Less,
+                    (None, _) => Ordering::Greater,
                 };
-                let holds_child_node = |slot: Option<&Slot<K, V>>| {
-                    matches!(
-                        slot,
-                        Some(Slot {
-                            content: Content::Node(_),
-                            ..
-                        })
-                    )
-                };
-                if holds_child_node(left_slot) {
-                    left.descend();
-                }
-                if holds_child_node(right_slot) {
-                    right.descend();
-                }
-                if holds_child_node(left_slot) || holds_child_node(right_slot) {
-                    continue;
-                }
-                let left_entry = left_slot.and_then(|_| left.next());
-                let right_entry = right_slot.and_then(|_| right.next());
-                let (key, _) = left_entry.or(right_entry)?;
-                let left_value = left_entry.map(|(_, value)| value);
-                let right_value = right_entry.map(|(_, value)| value);
-                if left_value != right_value {
-                    return Some((key, left_value, right_value));
+                match order {
+                    Ordering::Less => {
+                        return left.next().map(|(key, value)| (key, Some(value), None));
+                    }
+                    Ordering::Greater => {
+                        return right.next().map(|(key, value)| (key, None, Some(value)));
+                    }
+                    Ordering::Equal => {
+                        let (key, left_value) = left.next()?;
+                        let (_, right_value) = right.next()?;
+                        if !std::ptr::eq(left_value, right_value) && left_value != right_value {
+                            return Some((key, Some(left_value), Some(right_value)));
+                        }
+                    }
                 }
             }
         })
@@ -379,65 +203,59 @@ impl<K: Ord, V> SharedMap<K, V> {
 }
 
 /// The entries of a [`SharedMap`], ordered by key.
-pub struct Iter<'a, K, V> {
-    /// The unvisited slots at each depth of the tree, with the deepest level last.
-    unvisited_stack: Vec<&'a [Slot<K, V>]>,
+// A stack, with the smallest keys on top.
+pub struct Iter<'a, K: Ord, V>(Vec<Unvisited<'a, Arc<K>, Arc<V>>>);
+
+#[derive(Clone)]
+enum Unvisited<'a, K: Ord + Clone, V: Clone> {
+    Entry(&'a K, &'a V),
+    /// In an `Arc` because `NodeRef` is not `Clone`.
+    Subtree(Arc<NodeRef<'a, K, V, NODE_ENTRIES_MAX>>),
 }
 
-impl<'a, K, V> Iter<'a, K, V> {
-    fn peek_slot(&mut self) -> Option<&'a Slot<K, V>> {
-        loop {
-            let slots: &'a [Slot<K, V>] = self.unvisited_stack.last()?;
-            match slots.first() {
-                Some(slot) => return Some(slot),
-                None => self.unvisited_stack.pop(),
-            };
-        }
+impl<'a, K: Ord, V> Iter<'a, K, V> {
+    fn push_entries_and_right_subtree(
+        &mut self,
+        node: &NodeRef<'a, Arc<K>, Arc<V>, NODE_ENTRIES_MAX>,
+        skipped_count: usize,
+    ) {
+        self.0.extend(node.right().map(Arc::new).map(Subtree));
+        let first_index = self.0.len();
+        let entries = node.pairs().skip(skipped_count);
+        self.0.extend(entries.map(|(key, value)| Entry(key, value)));
+        self.0[first_index..].reverse();
     }
 
-    fn skip_slot(&mut self) {
-        if let Some(slots) = self.unvisited_stack.last_mut() {
-            slots.split_off_first();
-        }
-    }
-
-    /// If the next slot holds a child node, moves the iterator into that node.
+    /// If a subtree is next, replaces it by its root's entries and children.
     fn descend(&mut self) {
-        if let Some(Slot {
-            content: Content::Node(child),
-            ..
-        }) = self.peek_slot()
-        {
-            self.skip_slot();
-            self.unvisited_stack.push(child);
+        if let Some(Subtree(node)) = self.0.pop_if(|next| matches!(next, Subtree(_))) {
+            self.push_entries_and_right_subtree(&node, 0);
+            self.0.extend(node.left().map(Arc::new).map(Subtree));
         }
     }
 }
 
-impl<'a, K, V> Iterator for Iter<'a, K, V> {
+impl<'a, K: Ord, V> Iterator for Iter<'a, K, V> {
     type Item = (&'a K, &'a V);
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
-            let slot = self.peek_slot()?;
-            self.skip_slot();
-            match &slot.content {
-                Content::Node(child) => self.unvisited_stack.push(child),
-                Content::Value(value) => return Some((&*slot.key, &**value)),
+            if let Entry(key, value) = *self.0.last()? {
+                self.0.pop();
+                return Some((&**key, &**value));
             }
+            self.descend();
         }
     }
 }
 
-impl<K, V> Clone for Iter<'_, K, V> {
+impl<K: Ord, V> Clone for Iter<'_, K, V> {
     fn clone(&self) -> Self {
-        Self {
-            unvisited_stack: self.unvisited_stack.clone(),
-        }
+        Self(self.0.clone())
     }
 }
 
-impl<'a, K, V> IntoIterator for &'a SharedMap<K, V> {
+impl<'a, K: Ord, V> IntoIterator for &'a SharedMap<K, V> {
     type Item = (&'a K, &'a V);
     type IntoIter = Iter<'a, K, V>;
 
@@ -446,33 +264,27 @@ impl<'a, K, V> IntoIterator for &'a SharedMap<K, V> {
     }
 }
 
-impl<K, V> Clone for SharedMap<K, V> {
+impl<K: Ord, V> Clone for SharedMap<K, V> {
     fn clone(&self) -> Self {
-        Self {
-            root: Arc::clone(&self.root),
-            len: self.len,
-        }
+        Self(self.0.clone())
     }
 }
 
-impl<K, V> Default for SharedMap<K, V> {
+impl<K: Ord, V> Default for SharedMap<K, V> {
     fn default() -> Self {
-        Self {
-            root: Arc::default(),
-            len: 0,
-        }
+        Self(Map::new())
     }
 }
 
 impl<K: Ord, V: PartialEq> PartialEq for SharedMap<K, V> {
     fn eq(&self, other: &Self) -> bool {
-        self.len == other.len && self.diff(other).next().is_none()
+        self.len() == other.len() && self.diff(other).next().is_none()
     }
 }
 
 impl<K: Ord, V: Eq> Eq for SharedMap<K, V> {}
 
-impl<K: fmt::Debug, V: fmt::Debug> fmt::Debug for SharedMap<K, V> {
+impl<K: Ord + fmt::Debug, V: fmt::Debug> fmt::Debug for SharedMap<K, V> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_map().entries(self).finish()
     }
@@ -514,9 +326,9 @@ impl<K: Ord, V> From<BTreeMap<K, V>> for SharedMap<K, V> {
     }
 }
 
-impl<K: Serialize, V: Serialize> Serialize for SharedMap<K, V> {
+impl<K: Ord + Serialize, V: Serialize> Serialize for SharedMap<K, V> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut map = serializer.serialize_map(Some(self.len))?;
+        let mut map = serializer.serialize_map(Some(self.len()))?;
         self.iter()
             .try_for_each(|(key, value)| map.serialize_entry(key, value))?;
         map.end()
@@ -552,7 +364,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(24))]
 
-        /// Each step changes a range of consecutive keys, so that the tree grows to three levels
+        /// Each step changes a range of consecutive keys, so that the tree grows by many levels
         /// and shrinks again.
         #[test]
         fn all_versions_match_a_btree_map(
@@ -625,6 +437,11 @@ mod tests {
                 .collect::<Vec<_>>(),
             [0, 7_001]
         );
-        assert!(COMPARISONS.get() < 100, "{} comparisons", COMPARISONS.get());
+        // One comparison for each entry of the nodes on the changed paths.
+        assert!(
+            COMPARISONS.get() < 2_000,
+            "{} comparisons",
+            COMPARISONS.get()
+        );
     }
 }
