@@ -8,7 +8,7 @@ use tenfour_ops::rejection::Rejection;
 use tenfour_ops::requester::AccessRequest;
 use tenfour_ops::transfer::ReadRange;
 use tenfour_types::append::{OFFSET_HEADER, WAIT_MS_MAX, WRITER_HEADER};
-use tenfour_types::native::{Content, Operation, Range, Request};
+use tenfour_types::native::{Content, Operation, Range, Request, Target};
 use tenfour_types::{Headers, ObjectKey};
 
 /// Removes the append headers from a PUT. A repeated header stays, and then fails validation.
@@ -31,7 +31,11 @@ pub(super) fn take_append_request(
 }
 
 /// Rejects a wait that the request would ignore.
-pub(super) fn validate_wait(request: &Request, wait_ms: u32) -> Result<Duration, Rejection> {
+pub(super) fn validate_wait(
+    request: &Request,
+    target: &Target,
+    wait_ms: u32,
+) -> Result<Duration, Rejection> {
     if wait_ms == 0 {
         return Ok(Duration::ZERO);
     }
@@ -43,7 +47,7 @@ pub(super) fn validate_wait(request: &Request, wait_ms: u32) -> Result<Duration,
             "Only a GET or HEAD can wait for an object to grow.",
         ));
     };
-    let has_selector = request.bucket.contains('?');
+    let has_selector = *target != Target::Object;
     if u64::from(wait_ms) > WAIT_MS_MAX || has_selector || !matches!(read.range, Range::From(..)) {
         let message = format!(
             "A waiting read needs a range with a start offset, cannot name a version or a handle, \

@@ -1,6 +1,5 @@
-//! Bucket operations over RDMA: create, list and delete. The protocol has no separate messages for
-//! them. It uses the object operations Put, List and Delete, with a suffix on the bucket name. See
-//! `tenfour_types::native::suffixes`.
+//! Bucket operations over RDMA: create, list and delete. They are the operations Put, List and
+//! Delete with `Target::Bucket`.
 
 use crate::context::{RequestState, SessionContext};
 use crate::listing::{EntryStream, ListingParams, invalid_continuation_token_error};

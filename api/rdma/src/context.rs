@@ -28,7 +28,7 @@ use tenfour_ops::transport::TransportSet;
 use tenfour_ops::{Backend, now_ms};
 use tenfour_outbound::percent::percent_encode;
 use tenfour_rdma::{Buffer, Frozen, Remote};
-use tenfour_types::native::{self, Operation, Request, Response, ToClient, VersionSelector};
+use tenfour_types::native::{self, Operation, Request, Response, Target, ToClient};
 use tokio::sync::{Semaphore, mpsc, watch};
 
 /// State shared by all sessions of a server.
@@ -69,8 +69,7 @@ pub(super) struct SessionContext {
     pub(super) is_stopping: watch::Sender<bool>,
 }
 
-/// A request slot that holds a request. A slot is a gateway buffer that the client may write
-/// requests into with RDMA WRITE.
+/// A request slot that holds a request.
 pub(super) struct OccupiedSlot {
     pub(super) index: u16,
     pub(super) buffer: Buffer,
@@ -81,6 +80,7 @@ pub(super) struct OccupiedSlot {
 /// Per-request state.
 pub(super) struct RequestState {
     pub(super) id: u32,
+    pub(super) target: Target,
     pub(super) slot: Option<OccupiedSlot>,
     pub(super) follow_ups: Option<mpsc::Receiver<FollowUp>>,
     /// The body, if this request is an item of a `PutMany` batch.
@@ -115,6 +115,7 @@ impl RequestState {
         Self {
             id,
             slot,
+            target: Target::Object,
             follow_ups: None,
             item_body: None,
             customer_key: None,
@@ -169,13 +170,13 @@ impl SessionContext {
         state.metrics = Some(RequestMetricsRecorder::new(
             &self.server.request_counters,
             request,
+            &state.target,
             &config,
         ));
         if !self.server.audit_log.is_enabled() {
             return Ok(());
         }
-        let (bucket, version_selector) = VersionSelector::split_bucket_field(&request.bucket);
-        let bucket = native::suffixes::parse_bucket_field(bucket).unwrap_or(bucket);
+        let bucket = &request.bucket;
         let key_suffix = if request.key.is_empty() {
             String::new()
         } else {
@@ -186,8 +187,8 @@ impl SessionContext {
         // The client's address is not known here.
         let request_context = RequestContext::new(None, &self.request_id_for_logs(state.id));
         state.audit = AuditInfo {
-            method: match version_selector {
-                VersionSelector::Open(_) => "OPEN",
+            method: match state.target {
+                Target::NewHandle(_) => "OPEN",
                 _ => method_name(&request.operation),
             },
             path,

@@ -13,13 +13,14 @@ use tenfour_ops::encryption::request_headers::{
 use tenfour_ops::rejection::Rejection;
 use tenfour_ops::requester::AccessRequest;
 use tenfour_types::Headers;
-use tenfour_types::native::{self, Request};
+use tenfour_types::native::{self, Request, Target};
 
 impl SessionContext {
     /// Validates the customer key that was sent with a request.
     pub(super) fn validate_customer_key(
         &self,
         request: &Request,
+        target: &Target,
         customer_key: Option<native::CustomerKey>,
     ) -> Result<Option<CustomerKey>, Rejection> {
         let Some(customer_key) = customer_key else {
@@ -30,7 +31,7 @@ impl SessionContext {
                  connection.";
             return Err(Rejection::new("InvalidRequest", message));
         }
-        if !request.takes_customer_key() {
+        if *target == Target::Bucket || !request.takes_customer_key() {
             return Err(Rejection::new(
                 "InvalidRequest",
                 "This operation does not accept a customer-provided key (SSE-C).",

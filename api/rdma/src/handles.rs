@@ -24,12 +24,11 @@ use tenfour_rdma::{Frozen, GRANT_TTL_UNLIMITED, Provider, ReadGrant, Remote};
 use tenfour_types::native::block_table::BlockChecksumKind;
 use tenfour_types::native::handles::{BYTES_PER_READ_GRANT, LoadedObjectAccess};
 use tenfour_types::native::{
-    HandleOperation, Operation, Range, Read, Request, Response, VersionSelector,
+    HandleOperation, Operation, Range, Read, Request, Response, Target, VersionSelector,
 };
 use tenfour_types::{Headers, ObjectKey};
 
-/// A selector is a suffix of the request's bucket name. Rejects the selectors `?open` and
-/// `?handle=ID` on an operation that would ignore them, such as a delete.
+/// Rejects a new or existing handle on an operation that would ignore them, such as a delete.
 pub(super) fn validate_selector(
     selector: VersionSelector<'_>,
     operation: &Operation,
@@ -138,10 +137,9 @@ impl SessionContext {
 
     /// If the request is a `Close`, closes its handle as soon as the request arrives. The handle
     /// then does not leak if the request is later rejected because of overload.
-    pub(super) fn close_handle_if_requested(&self, request: &Request) {
+    pub(super) fn close_handle_if_requested(&self, request: &Request, target: &Target) {
         if let Operation::Handle(HandleOperation::Close) = request.operation
-            && let (_, VersionSelector::Handle(handle_id)) =
-                VersionSelector::split_bucket_field(&request.bucket)
+            && let Target::Handle(handle_id) = *target
         {
             self.handles.remove(handle_id);
         }

@@ -12,7 +12,7 @@ use tenfour_ops::now_ms;
 use tenfour_ops::rejection::Rejection;
 use tenfour_outbound::percent::percent_encode;
 use tenfour_types::BucketName;
-use tenfour_types::native::{self, Request, Response, VersionSelector};
+use tenfour_types::native::{self, Request, Response, Target};
 
 /// Holds a request's metric labels until the request completes.
 pub(super) struct RequestMetricsRecorder {
@@ -34,31 +34,25 @@ impl RequestMetricsRecorder {
     pub(super) fn new(
         request_counters: &RequestCounters,
         request: &Request,
+        target: &Target,
         config: &Config,
     ) -> Self {
-        let (bucket_name, _) = VersionSelector::split_bucket_field(&request.bucket);
-        let bucket_request_name = native::suffixes::parse_bucket_field(bucket_name);
-        let counted_bucket_name = bucket_request_name.unwrap_or(bucket_name);
+        let bucket_name = request.bucket.as_str();
         let bucket_exists =
             |name: &str| BucketName::new(name).is_ok_and(|name| config.buckets.contains_key(&name));
         let has_bucket_counters =
-            request_counters.has_bucket_counters() && bucket_exists(counted_bucket_name);
+            request_counters.has_bucket_counters() && bucket_exists(bucket_name);
         let bytes_received = match &request.operation {
             native::Operation::Put { content, .. }
             | native::Operation::UploadPart { content, .. } => content.size,
             _ => 0,
         };
         Self {
-            operation: MetricsOperation::from_native(
-                &request.operation,
-                bucket_request_name.is_some(),
-            ),
+            operation: MetricsOperation::from_native(&request.operation, *target == Target::Bucket),
             bucket: has_bucket_counters
-                .then(|| {
-                    request_counters.ensure_bucket_counters(counted_bucket_name, bucket_exists)
-                })
+                .then(|| request_counters.ensure_bucket_counters(bucket_name, bucket_exists))
                 .flatten(),
-            path: format!("/{counted_bucket_name}/{}", request.key),
+            path: format!("/{bucket_name}/{}", request.key),
             bytes_received,
         }
     }

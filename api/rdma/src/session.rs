@@ -4,9 +4,7 @@
 //! One task receives the client's frames, which are authenticated and numbered messages. It spawns
 //! a task per request, and each request task sends its own response.
 //!
-//! A request arrives as an ordinary message, or as an RDMA WRITE into a *request slot*. A slot is a
-//! gateway buffer to which the client was given write access in advance. Any further messages for
-//! the same request are *follow-ups*.
+//! A request arrives as an ordinary message, or as an RDMA WRITE into a request slot.
 //!
 //! A frame that is out of sequence or violates the protocol can only come from an impostor or a
 //! faulty client. Such a frame ends the session without a response.
@@ -30,10 +28,11 @@ use tenfour_ops::rejection::{Rejection, Retry, slow_down, slow_down_with_reason}
 use tenfour_rdma::{Connection, ConnectionError, OperationError, Provider, Received};
 use tenfour_types::Scaled;
 use tenfour_types::native::request::RequestOptions;
+use tenfour_types::native::suffixes::PROBE_BUCKET_NAME;
 use tenfour_types::native::{
     self, Capabilities, FrameError, FrameVerifier, Greeting, OUTSTANDING_REQUESTS_MAX, Operation,
-    Request, Response, SESSION_LIFETIME_MS_MAX, SHUTTING_DOWN_MESSAGE, SessionKeys, ToClient,
-    ToGateway, TransferMode, VersionSelector, Welcome, slot_body_offset,
+    Request, Response, SESSION_LIFETIME_MS_MAX, SHUTTING_DOWN_MESSAGE, SessionKeys, Target,
+    TargetedRequest, ToClient, ToGateway, TransferMode, VersionSelector, Welcome, slot_body_offset,
 };
 use thiserror::Error;
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -299,39 +298,18 @@ impl ClientSession {
             return self.reject_unsupported_request(message, None);
         };
         match decoded_message {
-            ToGateway::Request { request, .. }
-            | ToGateway::RequestWithKey { request, .. }
-            | ToGateway::RequestWithOptions { request, .. }
-            | ToGateway::DirectRequest { request, .. }
-                if has_inline_body(&request.operation) =>
-            {
-                Err(SessionEndReason::ProtocolViolation(
-                    "a PUT declares inline data, but was not sent in a request slot",
-                ))
-            }
             message @ (ToGateway::Request { .. }
             | ToGateway::RequestWithKey { .. }
-            | ToGateway::RequestWithOptions { .. }) => {
-                message
-                    .into_request()
-                    .map_or(Ok(()), |(request_id, request, options)| {
-                        self.handle_request(request_id, request, options, None)
-                    })
-            }
-            ToGateway::DirectRequest {
-                request_id,
-                request,
-            } => {
-                let follow_up_kind = FollowUpKind::for_operation(&request.operation);
-                let follow_up_kind = follow_up_kind.unwrap_or(FollowUpKind::DirectReadGrants);
-                self.spawn_request(
-                    request_id,
-                    request,
-                    RequestOptions::default(),
-                    None,
-                    Some(follow_up_kind),
-                )
-            }
+            | ToGateway::RequestWithOptions { .. }
+            | ToGateway::DirectRequest { .. }
+            | ToGateway::Targeted(_)) => match message.into_request() {
+                Some(targeted) if !has_inline_body(&targeted.request.operation) => {
+                    self.spawn_request(targeted, None)
+                }
+                _ => Err(SessionEndReason::ProtocolViolation(
+                    "a PUT declares inline data, but was not sent in a request slot",
+                )),
+            },
             ToGateway::Digest { request_id, digest } => {
                 self.handle_follow_up(request_id, FollowUp::Digest(digest))
             }
@@ -384,13 +362,13 @@ impl ClientSession {
             };
             return self.reject_unsupported_request(&message, Some(occupied_slot));
         };
-        let (request_id, request, options) =
-            decoded_message
-                .into_request()
-                .ok_or(SessionEndReason::ProtocolViolation(
-                    "the client wrote a message other than a request to a request slot",
-                ))?;
-        let content_range = if has_inline_body(&request.operation) {
+        let targeted = decoded_message
+            .into_request()
+            .filter(|targeted| !targeted.allows_direct_read)
+            .ok_or(SessionEndReason::ProtocolViolation(
+                "the client wrote a message other than a request to a request slot",
+            ))?;
+        let content_range = if has_inline_body(&targeted.request.operation) {
             body_start..frame.len()
         } else {
             0..0
@@ -405,7 +383,7 @@ impl ClientSession {
             buffer: sealed_slot.into_buffer(),
             content_range,
         };
-        self.handle_request(request_id, request, options, Some(occupied_slot))
+        self.spawn_request(targeted, Some(occupied_slot))
     }
 
     /// Responds to a message that this gateway cannot decode, such as an operation of a newer
@@ -453,29 +431,25 @@ impl ClientSession {
         Ok(())
     }
 
-    fn handle_request(
+    fn spawn_request(
         &mut self,
-        request_id: u32,
-        request: Request,
-        options: RequestOptions,
+        targeted: TargetedRequest,
         occupied_slot: Option<OccupiedSlot>,
     ) -> Result<(), SessionEndReason> {
+        let TargetedRequest {
+            request_id,
+            request,
+            target,
+            options,
+            allows_direct_read,
+        } = targeted;
         let follow_up_kind = if options.flags & RequestOptions::DIGEST_LAST == 0 {
+            let is_direct = allows_direct_read && options == RequestOptions::default();
             FollowUpKind::for_operation(&request.operation)
+                .or(is_direct.then_some(FollowUpKind::DirectReadGrants))
         } else {
             Some(FollowUpKind::Digest)
         };
-        self.spawn_request(request_id, request, options, occupied_slot, follow_up_kind)
-    }
-
-    fn spawn_request(
-        &mut self,
-        request_id: u32,
-        request: Request,
-        options: RequestOptions,
-        occupied_slot: Option<OccupiedSlot>,
-        follow_up_kind: Option<FollowUpKind>,
-    ) -> Result<(), SessionEndReason> {
         let (follow_up_sender, follow_up_receiver) = match follow_up_kind {
             Some(kind) => {
                 let (sender, follow_up_receiver) = mpsc::channel(kind.queue_capacity());
@@ -484,15 +458,16 @@ impl ClientSession {
             None => (None, None),
         };
         self.register_request(request_id, follow_up_sender)?;
-        self.context.close_handle_if_requested(&request);
+        self.context.close_handle_if_requested(&request, &target);
         let context = self.context.clone();
         let is_stopping = self.is_stopping();
         let task = async move {
             let mut state = RequestState {
+                target,
                 follow_ups: follow_up_receiver,
                 ..RequestState::new(request_id, occupied_slot)
             };
-            if request.bucket == native::suffixes::PROBE_BUCKET_NAME {
+            if state.target == Target::Object && request.bucket == PROBE_BUCKET_NAME {
                 return context
                     .finish_request(state, Ok(Response::BatchDone), None)
                     .await;
@@ -522,11 +497,11 @@ impl ClientSession {
             }
             state.wants_fast_etag = options.flags & RequestOptions::FAST_ETAG != 0;
             state.is_digest_last = options.flags & RequestOptions::DIGEST_LAST != 0;
-            match validate_wait(&request, options.wait_ms) {
+            match validate_wait(&request, &state.target, options.wait_ms) {
                 Ok(wait_timeout) => state.wait_timeout = wait_timeout,
                 Err(error) => return context.finish_request(state, Err(error), None).await,
             }
-            match context.validate_customer_key(&request, options.customer_key) {
+            match context.validate_customer_key(&request, &state.target, options.customer_key) {
                 Ok(customer_key) => state.customer_key = customer_key,
                 Err(error) => return context.finish_request(state, Err(error), None).await,
             }
@@ -584,20 +559,21 @@ impl SessionContext {
             expected_owner,
             operation,
         } = request;
-        if let Some(bucket_name) = native::suffixes::parse_bucket_field(&bucket) {
-            let bucket_and_expected_owner = (bucket_name, expected_owner.as_deref());
+        if state.target == Target::Bucket {
+            let bucket_and_expected_owner = (bucket.as_str(), expected_owner.as_deref());
             return (
                 Box::pin(self.handle_bucket_request(bucket_and_expected_owner, operation, state))
                     .await,
                 None,
             );
         }
-        let (bucket, version_selector) = VersionSelector::split_bucket_field(&bucket);
+        let target = state.target.clone();
+        let version_selector = target.selector();
         if let Err(error) = super::handles::validate_selector(version_selector, &operation) {
             return (Err(error), None);
         }
         let access =
-            match super::objects::new_access_request(self, bucket, expected_owner.as_deref()) {
+            match super::objects::new_access_request(self, &bucket, expected_owner.as_deref()) {
                 Ok(access) => access.with_request_context(state.audit.request_context.as_ref()),
                 Err(error) => return (Err(error), None),
             };

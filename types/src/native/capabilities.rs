@@ -17,13 +17,16 @@ impl Capabilities {
     pub const APPENDS: Self = Self(1 << 3);
     /// `HeadMany`.
     pub const HEAD_MANY: Self = Self(1 << 4);
+    /// [`Targeted`](super::ToGateway::Targeted), in place of the [suffixes](super::suffixes).
+    pub const TARGETS: Self = Self(1 << 5);
     /// Everything that this build's gateway supports.
     pub const ALL: Self = Self(
         Self::BATCHES.0
             | Self::FAST_ETAG.0
             | Self::DIGEST_LAST.0
             | Self::APPENDS.0
-            | Self::HEAD_MANY.0,
+            | Self::HEAD_MANY.0
+            | Self::TARGETS.0,
     );
 
     pub fn contains(self, other: Self) -> bool {

@@ -1,8 +1,7 @@
 //! Messages for object handles. A handle pins one object version for repeated reads.
 //!
-//! To open a handle, the client sends a `Head` with [`super::VersionSelector::Open`]. Later `Get`,
-//! `Head` and [`HandleOperation`] requests refer to the handle with
-//! [`super::VersionSelector::Handle`].
+//! To open a handle, the client sends a `Head` with [`super::Target::NewHandle`]. Later `Get`,
+//! `Head` and [`HandleOperation`] requests refer to the handle with [`super::Target::Handle`].
 
 use crate::Remote;
 use serde::{Deserialize, Serialize};

@@ -35,7 +35,7 @@ pub use handles::HandleOperation;
 pub use login::{Greeting, Login, LoginResponse, SessionKeys};
 pub use request::{
     Conditions, Content, CustomerKey, From, IfRange, NamedPart, Operation, Precondition, Range,
-    Read, Request, Tag, ToGateway, TransferMode,
+    Read, Request, Tag, Target, TargetedRequest, ToGateway, TransferMode,
 };
 pub use response::{
     Entry, ObjectInfo, Refusal, RequestSlot, Response, Retry, ToClient, VersionEntry, Welcome,

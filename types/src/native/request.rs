@@ -1,13 +1,7 @@
 //! Messages from a client to a gateway in the native RDMA protocol.
-//!
-//! Terms:
-//!
-//! - To *grant* memory is to give the peer RDMA access to it.
-//! - A *request slot* is a granted gateway buffer into which the client can write one request.
-//! - The gateway's *greeting* is its first message on a connection. It lists the optional features
-//!   that the gateway supports.
 #![allow(clippy::large_enum_variant)] // Messages are consumed right after decoding, and never stored.
 
+use super::VersionSelector;
 use crate::direct::ChunkGrant;
 use crate::{Checksum, ChecksumKind, DecodeError, ETag, Headers, Remote, Wire};
 use serde::{Deserialize, Serialize};
@@ -81,6 +75,47 @@ pub enum ToGateway {
     },
     /// The digest of a body that was sent with [`RequestOptions::DIGEST_LAST`].
     Digest { request_id: u32, digest: [u8; 32] },
+    /// Sent only if the gateway has [`Capabilities::TARGETS`](super::Capabilities::TARGETS).
+    Targeted(TargetedRequest),
+}
+
+/// The general form of a request. A gateway converts all other forms to it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct TargetedRequest {
+    pub request_id: u32,
+    pub request: Request,
+    pub target: Target,
+    pub options: RequestOptions,
+    /// As in [`ToGateway::DirectRequest`]. Ignored if there are options.
+    pub allows_direct_read: bool,
+}
+
+/// What an [`Operation`] acts on.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Target {
+    /// The object's current version.
+    Object,
+    /// A write reports the version that it created, and a listing returns all versions.
+    Versions,
+    Version(String),
+    /// Opens a handle for this version, or for the current one.
+    NewHandle(Option<String>),
+    /// The version that a handle of this session pins.
+    Handle(u64),
+    /// The bucket itself, or the user's buckets if the name is empty.
+    Bucket,
+}
+
+impl Target {
+    pub fn selector(&self) -> VersionSelector<'_> {
+        match self {
+            Self::Object | Self::Bucket => VersionSelector::None,
+            Self::Versions => VersionSelector::ReportVersions,
+            Self::Version(version_id) => VersionSelector::Id(version_id),
+            Self::NewHandle(version_id) => VersionSelector::Open(version_id.as_deref()),
+            Self::Handle(handle_id) => VersionSelector::Handle(*handle_id),
+        }
+    }
 }
 
 /// The options of a [`ToGateway::RequestWithOptions`].
@@ -118,29 +153,42 @@ impl RequestOptions {
 }
 
 impl ToGateway {
-    /// Returns the id, request and options of any request that may be sent in a request slot.
-    pub fn into_request(self) -> Option<(u32, Request, RequestOptions)> {
+    /// Returns `None` for a follow-up message.
+    pub fn into_request(self) -> Option<TargetedRequest> {
+        let allows_direct_read = matches!(self, Self::DirectRequest { .. });
         let with_key = |customer_key| RequestOptions {
             customer_key,
             ..RequestOptions::default()
         };
-        match self {
+        let (request_id, mut request, options) = match self {
+            Self::Targeted(request) => return Some(request),
             Self::Request {
                 request_id,
                 request,
-            } => Some((request_id, request, with_key(None))),
+            }
+            | Self::DirectRequest {
+                request_id,
+                request,
+            } => (request_id, request, with_key(None)),
             Self::RequestWithKey {
                 request_id,
                 request,
                 key,
-            } => Some((request_id, request, with_key(Some(key)))),
+            } => (request_id, request, with_key(Some(key))),
             Self::RequestWithOptions {
                 request_id,
                 request,
                 options,
-            } => Some((request_id, request, options)),
-            _ => None,
-        }
+            } => (request_id, request, options),
+            _ => return None,
+        };
+        Some(TargetedRequest {
+            request_id,
+            target: super::suffixes::take_target(&mut request.bucket),
+            request,
+            options,
+            allows_direct_read,
+        })
     }
 }
 
@@ -198,8 +246,7 @@ pub fn peek_request_id(bytes: &[u8]) -> Option<u32> {
 /// An S3 request.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Request {
-    /// The bucket name. It may end in a suffix that selects an object version
-    /// ([`super::VersionSelector`]).
+    /// The bucket name. Outside a [`TargetedRequest`], it may end in a [suffix](super::suffixes).
     pub bucket: String,
     /// The object key; empty for a listing.
     pub key: String,

@@ -3,7 +3,10 @@
 //! bucket name, such as `photos?versions`. Such a name is invalid, and a gateway that does not know
 //! the suffix responds with `InvalidBucketName`.
 //!
-//! A new operation is a variant of [`Operation`](super::Operation), with a capability.
+//! A new operation is a variant of [`Operation`](super::Operation), with a capability. Peers that
+//! both have [`Target`] send no suffixes.
+
+use super::Target;
 
 /// A `Head` of this bucket asks a gateway without capabilities whether it supports batches.
 pub const PROBE_BUCKET_NAME: &str = "?batches";
@@ -79,6 +82,25 @@ pub fn parse_bucket_field(bucket_field: &str) -> Option<&str> {
     bucket_field.strip_suffix(BUCKET_REQUEST_SUFFIX)
 }
 
+/// Removes a known suffix from a bucket field, and returns the target that it spells.
+pub fn take_target(bucket_field: &mut String) -> Target {
+    if let Some(name_len) = parse_bucket_field(bucket_field).map(str::len) {
+        bucket_field.truncate(name_len);
+        return Target::Bucket;
+    }
+    let (name, selector) = VersionSelector::split_bucket_field(bucket_field);
+    let name_len = name.len();
+    let target = match selector {
+        VersionSelector::None => Target::Object,
+        VersionSelector::ReportVersions => Target::Versions,
+        VersionSelector::Id(version_id) => Target::Version(version_id.to_owned()),
+        VersionSelector::Open(version_id) => Target::NewHandle(version_id.map(str::to_owned)),
+        VersionSelector::Handle(handle_id) => Target::Handle(handle_id),
+    };
+    bucket_field.truncate(name_len);
+    target
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -95,10 +117,9 @@ mod tests {
             VersionSelector::Open(Some("null")),
             VersionSelector::Handle(u64::MAX),
         ] {
-            assert_eq!(
-                VersionSelector::split_bucket_field(&selector.append_to("photos")),
-                ("photos", selector)
-            );
+            let mut bucket_field = selector.append_to("photos");
+            assert_eq!(take_target(&mut bucket_field).selector(), selector);
+            assert_eq!(bucket_field, "photos");
         }
         assert_eq!(
             VersionSelector::split_bucket_field("photos?versioning"),
@@ -113,6 +134,7 @@ mod tests {
         for name in ["photos", ""] {
             assert_eq!(parse_bucket_field(&encode_bucket_field(name)), Some(name));
             assert!(BucketName::new(&encode_bucket_field(name)).is_err());
+            assert_eq!(take_target(&mut encode_bucket_field(name)), Target::Bucket);
             assert_eq!(parse_bucket_field(name), None);
         }
     }

@@ -1,5 +1,5 @@
-//! The batches that read no data. `HeadMany` returns each object's metadata. A `GetMany` whose bucket
-//! name has the suffix `?open` also opens a handle, through which the client can read the object later.
+//! The batches that read no data. `HeadMany` returns each object's metadata. A `GetMany` with
+//! `Target::NewHandle` also opens a handle, through which the client can read the object later.
 
 use super::truncate_oversized_key;
 use crate::context::{RequestState, SessionContext};
@@ -45,13 +45,8 @@ impl SessionContext {
         let mut item_states = Vec::new();
         let mut reads = Vec::new();
         for (item_index, item) in items.into_iter().enumerate() {
-            let (item_state, read) = self.prepare_lookup(
-                batch_access_request,
-                selector,
-                batch_state,
-                item_index,
-                item,
-            );
+            let (item_state, read) =
+                self.prepare_lookup(batch_access_request, batch_state, item_index, item);
             item_states.push(item_state);
             reads.push(read);
         }
@@ -98,13 +93,12 @@ impl SessionContext {
     fn prepare_lookup(
         &self,
         batch_access_request: &AccessRequest,
-        selector: VersionSelector<'_>,
         batch_state: &RequestState,
         item_index: usize,
         item: ReadItem,
     ) -> (RequestState, Result<BatchRead, Rejection>) {
         let request = Request {
-            bucket: selector.append_to(batch_access_request.bucket().as_str()),
+            bucket: batch_access_request.bucket().to_string(),
             key: truncate_oversized_key(&item.key).to_owned(),
             expected_owner: None,
             operation: Operation::Head(Read::default()),

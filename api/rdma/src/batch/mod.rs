@@ -85,6 +85,7 @@ impl SessionContext {
         request: &Request,
     ) -> (RequestState, Result<AccessRequest, Rejection>) {
         let mut item_state = RequestState::new(batch_state.id, None);
+        item_state.target = batch_state.target.clone();
         item_state.started_at = batch_state.started_at;
         let result = self.start_request(&mut item_state, request);
         item_state.audit.item_index = item_index;

@@ -79,13 +79,7 @@ pub(super) async fn read(
     let node_links = link.core.node_links.as_ref();
     let node_links = node_links
         .filter(|node_links| node_links.should_request_direct_read(destination_range.len()));
-    let message = match node_links {
-        Some(_) => ToGateway::DirectRequest {
-            request_id: call.request_id,
-            request,
-        },
-        None => call.build_message(request),
-    };
+    let message = call.build_message(request, 0, 0, node_links.is_some());
     if let Err(failure) = call.send_message(&message).await {
         let buffer = call.reclaim_grants().await.revoke_into_buffer().await;
         return (buffer, Err(failure));

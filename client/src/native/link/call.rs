@@ -1,9 +1,6 @@
 //! The caller's side of one request, which sends the request and its data, and receives the
 //! response.
 //!
-//! A link is a connection to a gateway. A grant gives the gateway RDMA access to client memory for
-//! one request.
-//!
 //! Invariant: dropping a request that was never sent removes it from the link's pending requests,
 //! and releases its grants.
 
@@ -14,7 +11,7 @@ use std::time::Duration;
 use tenfour_rdma::{Buffer, Frozen, Grant, OperationError, Remote};
 use tenfour_types::Scaled;
 use tenfour_types::native::request::RequestOptions;
-use tenfour_types::native::{Capabilities, Request, ToGateway};
+use tenfour_types::native::{Capabilities, Request, Target, TargetedRequest, ToGateway, suffixes};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
@@ -28,23 +25,56 @@ pub(in crate::native) struct Call {
 }
 
 impl Call {
-    /// Builds the request's message, including the SSE-C customer key if the operation takes one.
-    pub(in crate::native) fn build_message(&self, request: Request) -> ToGateway {
-        match self
-            .link
-            .customer_key
-            .as_ref()
-            .filter(|_| request.takes_customer_key())
-        {
-            Some(customer_key) => ToGateway::RequestWithKey {
-                request_id: self.request_id,
+    /// Builds the oldest form of message that expresses the request, with the SSE-C key if the
+    /// operation takes one. The bucket keeps its suffix only for a gateway without targets.
+    pub(in crate::native) fn build_message(
+        &self,
+        mut request: Request,
+        flags: u64,
+        wait_ms: u32,
+        allows_direct_read: bool,
+    ) -> ToGateway {
+        let request_id = self.request_id;
+        let link_key = self.link.customer_key.clone();
+        let options = RequestOptions {
+            customer_key: link_key.filter(|_| request.takes_customer_key()),
+            flags,
+            wait_ms,
+        };
+        let target = match self.link.capabilities.contains(Capabilities::TARGETS) {
+            true => suffixes::take_target(&mut request.bucket),
+            false => Target::Object,
+        };
+        if target != Target::Object {
+            ToGateway::Targeted(TargetedRequest {
+                request_id,
                 request,
-                key: customer_key.clone(),
-            },
-            None => ToGateway::Request {
-                request_id: self.request_id,
+                target,
+                options,
+                allows_direct_read,
+            })
+        } else if flags != 0 || wait_ms != 0 {
+            ToGateway::RequestWithOptions {
+                request_id,
                 request,
-            },
+                options,
+            }
+        } else if let Some(key) = options.customer_key {
+            ToGateway::RequestWithKey {
+                request_id,
+                request,
+                key,
+            }
+        } else if allows_direct_read {
+            ToGateway::DirectRequest {
+                request_id,
+                request,
+            }
+        } else {
+            ToGateway::Request {
+                request_id,
+                request,
+            }
         }
     }
 
@@ -59,32 +89,12 @@ impl Call {
         if !self.link.capabilities.contains(Capabilities::FAST_ETAG) {
             flags &= !RequestOptions::FAST_ETAG;
         }
-        self.build_message_with_options(request, flags, 0)
-    }
-
-    fn build_message_with_options(&self, request: Request, flags: u64, wait_ms: u32) -> ToGateway {
-        if flags == 0 && wait_ms == 0 {
-            return self.build_message(request);
-        }
-        let customer_key = self
-            .link
-            .customer_key
-            .clone()
-            .filter(|_| request.takes_customer_key());
-        ToGateway::RequestWithOptions {
-            request_id: self.request_id,
-            request,
-            options: RequestOptions {
-                customer_key,
-                flags,
-                wait_ms,
-            },
-        }
+        self.build_message(request, flags, 0, false)
     }
 
     /// Sends the request.
     pub(in crate::native) async fn send(&mut self, request: Request) -> Result<(), AttemptFailure> {
-        self.send_message(&self.build_message(request)).await
+        self.send_waiting(request, 0).await
     }
 
     /// Sends a read that waits for the object to grow, unless too many are waiting already.
@@ -95,7 +105,7 @@ impl Call {
     ) -> Result<(), AttemptFailure> {
         let may_wait = wait_ms > 0 && self.try_mark_as_waiting();
         let wait_ms = if may_wait { wait_ms } else { 0 };
-        self.send_message(&self.build_message_with_options(request, 0, wait_ms))
+        self.send_message(&self.build_message(request, 0, wait_ms, false))
             .await
     }
 
@@ -122,8 +132,7 @@ impl Call {
         Ok(())
     }
 
-    /// Sends the request and the object's data to a slot, in one RDMA WRITE. A slot is a gateway
-    /// buffer to which the client is given write access in advance.
+    /// Sends the request and the object's data to a slot, in one RDMA WRITE.
     pub(in crate::native) async fn send_in_slot(
         &mut self,
         staging_buffer: Buffer,
