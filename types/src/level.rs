@@ -36,7 +36,8 @@ static PROCESS_MAX_LEVEL: AtomicU16 = AtomicU16::new(Level::NEWEST.0);
 pub struct Level(pub u16);
 
 impl Level {
-    /// The level assumed for releases that predate feature levels.
+    /// The level of a cluster that was never raised. Every release supports level 2, but can be
+    /// held at this one.
     pub const FIRST: Self = Self(1);
     /// The newest level that this build supports.
     pub const NEWEST: Self = Self(5);

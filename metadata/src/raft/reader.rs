@@ -18,7 +18,7 @@ use openraft::error::{CheckIsLeaderError, ForwardToLeader, RaftError};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::api::index::VersionedIndexResponse;
-use tenfour_metadata_client::api::{AtLevel, ClusterQuery, ClusterResponse, IndexQuery};
+use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse, IndexQuery};
 use tenfour_metadata_client::net::{ATTEMPT_TIMEOUT, Outbox};
 use tenfour_types::MetaGroupId;
 use tenfour_types::Scaled;
@@ -215,7 +215,7 @@ impl ReadExecutor {
                         request_id,
                         self.group_id,
                         max_feature_level,
-                        &AtLevel(max_feature_level, &response),
+                        &response,
                     );
                 }
                 // This replica's tables are damaged, so it will soon stop and fetch intact tables

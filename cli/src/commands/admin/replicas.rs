@@ -11,7 +11,7 @@ use crate::commands::session::{Session, outln};
 use anyhow::{Context, Result, bail};
 use std::collections::BTreeSet;
 use tenfour_metadata_client::{Metadata, MetadataError, MetadataStatus};
-use tenfour_types::{HostPort, Level, MetaGroupId};
+use tenfour_types::{HostPort, MetaGroupId};
 
 /// Subcommands of `tenfour admin replica`.
 #[derive(clap::Subcommand, Clone, Debug)]
@@ -78,7 +78,7 @@ pub(super) async fn run(session: &Session, command: ReplicaCommand) -> Result<()
                 .replica_id_at(address.clone())
                 .await
                 .with_context(|| unreachable_replica_message(&address))?;
-            add_learner(session, &metadata, &status, new_replica_id, address).await?;
+            add_learner(session, &metadata, new_replica_id, address).await?;
             change_voters(&metadata, Some(new_replica_id), None).await?;
             outln!(
                 session,
@@ -120,7 +120,6 @@ pub(super) async fn run(session: &Session, command: ReplicaCommand) -> Result<()
                      replica"
                 );
             }
-            check_no_other_learner(&metadata, &status, new_replica_id)?;
             outln!(session, "replica {new_replica_id} is catching up");
             metadata
                 .replace_replica(old_replica_id, new_replica_id, address)
@@ -136,7 +135,6 @@ pub(super) async fn run(session: &Session, command: ReplicaCommand) -> Result<()
             if !is_member(&status, replica) {
                 bail!("{}", unknown_replica_message(replica, &voter_ids));
             }
-            check_no_other_learner(&metadata, &status, replica)?;
             let status = match metadata.group_locations().await? {
                 None => status,
                 Some(_) => {
@@ -179,11 +177,9 @@ const ADDRESS_UPDATE_NOTE: &str = "all processes learn the new replica addresses
 async fn add_learner(
     session: &Session,
     metadata: &Metadata,
-    status: &MetadataStatus,
     replica_id: u64,
     address: HostPort,
 ) -> Result<()> {
-    check_no_other_learner(metadata, status, replica_id)?;
     outln!(session, "replica {replica_id} is catching up");
     metadata
         .add_replica(replica_id, address)
@@ -240,27 +236,6 @@ fn is_member(status: &MetadataStatus, replica_id: u64) -> bool {
     status.group_statuses().any(|group_status| {
         group_status.voters.contains(&replica_id) || group_status.learners.contains(&replica_id)
     })
-}
-
-/// At feature level 1 (the oldest protocol version), fails if any replica other than `replica_id`
-/// is a learner. At that level, changing the voters removes all other learners, and one of them
-/// could be rejoining after losing its data. At higher levels, this check always passes.
-fn check_no_other_learner(
-    metadata: &Metadata,
-    status: &MetadataStatus,
-    replica_id: u64,
-) -> Result<()> {
-    if metadata.level() > Level::FIRST {
-        return Ok(());
-    }
-    let mut learners = status.group_statuses().flat_map(|group| &group.learners);
-    match learners.find(|learner_id| **learner_id != replica_id) {
-        None => Ok(()),
-        Some(learner_id) => bail!(
-            "replica {learner_id} is still joining; wait until `tenfour status` shows it as a voter, or remove \
-             it with `tenfour admin replica remove {learner_id}`"
-        ),
-    }
 }
 
 /// Returns how many of `voter_count` voters can fail without losing the majority.

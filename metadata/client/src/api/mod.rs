@@ -7,7 +7,6 @@
 
 pub mod backup;
 pub mod cluster;
-mod compat;
 mod delta;
 pub mod endpoints;
 pub mod handles;
@@ -24,7 +23,6 @@ pub use cluster::{
     Bucket, BucketState, ClusterCommand, ClusterQuery, ClusterRejection, ClusterReply,
     ClusterResponse, Config, User,
 };
-pub use compat::AtLevel;
 pub use delta::Delta;
 pub use index::{
     Fence, IndexCommand, IndexQuery, IndexRejection, IndexReply, IndexResponse, ListEntry,

@@ -83,6 +83,7 @@ macro_rules! queries {
 queries! { ClusterQuery, ClusterResponse;
     Status -> ClusterStatus: Status(status) => status;
     Map { known_epoch: Epoch } -> Option<Arc<ClusterMap>>: Map(map) => map;
+    Level -> super::LevelStatus: Level(status) => status;
     StateMark -> Option<cluster::StateMark>: StateMark(mark) => mark;
     Backups -> BackupCatalog: Backups(catalog) => catalog;
     BackupSeries -> Series: BackupSeries(series) => series;

@@ -4,8 +4,9 @@
 //! Invariant: a client sends a message that was introduced at feature level N only once the cluster
 //! has reached level N. Before that, some metadata replica may be too old to apply the message.
 
-use crate::api::{ClusterCommand, ClusterQuery, ClusterResponse, LevelStatus};
-use crate::client::{Metadata, MetadataError};
+use crate::api::queries::{self, Query as _};
+use crate::api::{ClusterCommand, ClusterQuery, LevelStatus};
+use crate::client::{Metadata, MetadataError, invalid_response_error};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tenfour_types::{CommandId, LeaseId, Level, Scaled};
@@ -21,40 +22,24 @@ impl Metadata {
     }
 
     /// Fetches the cluster's feature level, and updates the cached level. The result also lists the
-    /// processes that prevent raising the level. If a replica predates feature levels, the result
-    /// is level 1.
+    /// processes that prevent raising the level.
     pub async fn refresh_level(&self) -> Result<LevelStatus, MetadataError> {
-        match self
+        let response = self
             .cluster_query_without_level_check(ClusterQuery::Level)
-            .await
-        {
-            Ok(ClusterResponse::Level(mut status)) => {
-                self.inner
-                    .feature_level
-                    .fetch_max(status.level.0, Ordering::Relaxed);
-                let local_max_level = Level::process_max();
-                if status.max_supported < local_max_level {
-                    status.lagging_processes.push(format!(
-                        "the metadata leader supports only feature level {}",
-                        status.max_supported
-                    ));
-                    status.max_supported = local_max_level;
-                }
-                Ok(status)
-            }
-            Ok(_) => Err(super::invalid_response_error()),
-            Err(MetadataError::Rejected(_)) => {
-                let lagging_processes = vec![
-                    "a metadata replica runs a version that predates feature levels".to_owned(),
-                ];
-                Ok(LevelStatus {
-                    level: Level::FIRST,
-                    max_supported: Level::process_max(),
-                    lagging_processes,
-                })
-            }
-            Err(error) => Err(error),
+            .await?;
+        let mut status = queries::Level::extract(response).ok_or_else(invalid_response_error)?;
+        self.inner
+            .feature_level
+            .fetch_max(status.level.0, Ordering::Relaxed);
+        let local_max_level = Level::process_max();
+        if status.max_supported < local_max_level {
+            status.lagging_processes.push(format!(
+                "the metadata leader supports only feature level {}",
+                status.max_supported
+            ));
+            status.max_supported = local_max_level;
         }
+        Ok(status)
     }
 
     /// Raises the cluster to the highest feature level that the metadata leader supports. Fails if
@@ -103,28 +88,32 @@ impl Metadata {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::api::cluster::Heartbeat;
-    use crate::client::MetadataClientOptions;
-    use tenfour_rdma::ClusterKey;
-    use tenfour_types::{ClusterId, HostPort};
+    use crate::api::ClusterResponse;
+    use crate::api::cluster::{Heartbeat, HeartbeatResponse};
+    use crate::net::{Frame, FrameKind};
+    use serde::Serialize;
+    use serde::de::DeserializeOwned;
 
-    #[tokio::test]
-    async fn heartbeat_of_starting_node_is_not_sent_at_feature_level_1() {
-        let options = MetadataClientOptions::new(
-            ClusterId([9; 16]),
-            ClusterKey::from_bytes([7; 32]),
-            Vec::<HostPort>::new(),
-        );
-        let metadata = Metadata::unconnected(&options);
-        let starting_node_heartbeat = Heartbeat {
-            is_opening: true,
-            ..Heartbeat::default()
+    fn assert_decodes_with_defaults<T: Serialize + DeserializeOwned>(body: &'static [u8]) {
+        let frame = Frame {
+            request_id: 1,
+            kind: FrameKind::Success,
+            group_id: 0,
+            body: body.into(),
         };
-        let result = metadata.send_heartbeat(starting_node_heartbeat).await;
-        assert!(
-            matches!(result, Err(MetadataError::FeatureLevelTooLow { .. })),
-            "{result:?}"
-        );
+        let encoded = postcard::to_stdvec(&frame.decode_extensible::<T>().unwrap()).unwrap();
+        let appended_fields = encoded.strip_prefix(body).unwrap();
+        assert!(appended_fields.iter().all(|byte| *byte == 0));
+    }
+
+    /// Older releases omit the later fields of these messages at level 1.
+    #[test]
+    fn short_messages_of_level_1_decode() {
+        assert_decodes_with_defaults::<Heartbeat>(&[7, 0xac, 2, 1, 3, 1, 2, 3, 4, 5]);
+        assert_decodes_with_defaults::<HeartbeatResponse>(&[0xac, 2]);
+        assert_decodes_with_defaults::<ClusterResponse>(&[
+            2, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 0xac, 2, 0, 0, 0, 1, 1, 2, b'g',
+            b'w', 1, 1, 1, 7, 30, 1, 7, 1, 7, 1, 2, 3, 4, 5,
+        ]);
     }
 }

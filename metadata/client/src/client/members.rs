@@ -8,12 +8,12 @@ use crate::net::{Frame, FrameKind, Link, LinkError, METRICS_REQUEST_BODY, Member
 use futures::future::join_all;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_types::level::HOST_NAMES_LEVEL;
 use tenfour_types::metrics::ReplicaMetrics;
-use tenfour_types::{HostPort, Level, MetaGroupId, Scaled};
+use tenfour_types::{HostPort, MetaGroupId, Scaled};
 
 /// Timeout of a status request.
 pub(super) const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -263,46 +263,14 @@ impl Metadata {
     ) -> Result<(), MetadataError> {
         let mut next_group = Some(MetaGroupId(0));
         while let Some(group) = next_group {
-            let request = match self.level() {
-                // At feature level 1, the request must list all voters. Unlisted members are
-                // removed.
-                Level::FIRST => MembersRequest::SetVoters(
-                    self.voters_after_change(group, added_voter_id, removed_replica_id)
-                        .await?,
-                ),
-                _ => MembersRequest::ChangeVoters {
-                    added_voter: added_voter_id,
-                    removed_replica: removed_replica_id,
-                },
+            let request = MembersRequest::ChangeVoters {
+                added_voter: added_voter_id,
+                removed_replica: removed_replica_id,
             };
             self.change_members(group, &request).await?;
             next_group = self.next_group_after(group).await?;
         }
         Ok(())
-    }
-
-    async fn voters_after_change(
-        &self,
-        group: MetaGroupId,
-        added_voter_id: Option<u64>,
-        removed_replica_id: Option<u64>,
-    ) -> Result<BTreeSet<u64>, MetadataError> {
-        let status = self.status().await?;
-        let unavailable_error = || {
-            MetadataError::Unavailable(format!(
-                "no replica reported the voters of metadata group {group}"
-            ))
-        };
-        let voters = &status
-            .group_status(group)
-            .ok_or_else(unavailable_error)?
-            .voters;
-        Ok(voters
-            .iter()
-            .copied()
-            .filter(|voter| Some(*voter) != removed_replica_id)
-            .chain(added_voter_id)
-            .collect())
     }
 
     /// Lets a replica that lost its database rejoin a group under the new id `replica_id`. The new

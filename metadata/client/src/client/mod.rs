@@ -41,8 +41,8 @@ pub use status::{GroupStatus, MetadataStatus, ReplicaStatus};
 use crate::api::cluster::{BucketChange, Heartbeat, HeartbeatResponse};
 use crate::api::queries::ClusterRead;
 use crate::api::{
-    AtLevel, ClusterCommand, ClusterEnvelope, ClusterQuery, ClusterRejection, ClusterReply,
-    ClusterResponse, Config,
+    ClusterCommand, ClusterEnvelope, ClusterQuery, ClusterRejection, ClusterReply, ClusterResponse,
+    Config,
 };
 use crate::jobs::{Job, JobKind, JobRegistry};
 use crate::net::FrameKind;
@@ -339,26 +339,14 @@ impl Metadata {
 
     /// Sends a storage node's heartbeat. The timeout is short, since the next heartbeat follows
     /// soon anyway.
-    ///
-    /// At feature level 1, a heartbeat with `is_opening` set fails with
-    /// [`MetadataError::FeatureLevelTooLow`] and is not sent. The leader would ignore the flag, and
-    /// mark the node as up while its disks are still opening.
     pub async fn send_heartbeat(
         &self,
         heartbeat: Heartbeat,
     ) -> Result<HeartbeatResponse, MetadataError> {
-        let feature_level = self.level();
-        if heartbeat.is_opening && feature_level == Level::FIRST {
-            return Err(MetadataError::FeatureLevelTooLow {
-                required: Level(2),
-                current: feature_level,
-            });
-        }
         let timeout_error = MetadataError::Unavailable(
             "timed out waiting for the response to a heartbeat".to_owned(),
         );
         let timeout = self.inner.router.timeout().min(HEARTBEAT_TIMEOUT.scaled());
-        let heartbeat = AtLevel(feature_level, &heartbeat);
         self.inner
             .router
             .send_to_leader(

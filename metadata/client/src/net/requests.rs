@@ -24,7 +24,8 @@ pub const METRICS_REQUEST_BODY: u8 = 2;
 pub enum MembersRequest {
     /// Adds a learner and waits until it has caught up.
     AddLearner { id: u64, address: SocketAddr },
-    /// Makes exactly these replicas the voters. All others leave the group.
+    /// Makes exactly these replicas the voters. All others leave the group. Only older releases
+    /// send this, to a cluster at feature level 1.
     SetVoters(BTreeSet<u64>),
     /// Lets a replica that lost its database rejoin under a new `id`. The new id replaces the old
     /// member that has the same address.

@@ -27,8 +27,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::api::cluster::{Heartbeat, HeartbeatResponse};
 use tenfour_metadata_client::api::{
-    AtLevel, ClusterCommand, ClusterEnvelope, ClusterQuery, ClusterRejection, ClusterReply,
-    IndexQuery,
+    ClusterCommand, ClusterEnvelope, ClusterQuery, ClusterRejection, ClusterReply, IndexQuery,
 };
 use tenfour_metadata_client::client::status::{GroupStatus, ReplicaStatus};
 use tenfour_metadata_client::net::{
@@ -449,15 +448,8 @@ impl InboundConnection {
                 epoch: versions.map_epoch,
                 latest_scrub_request: versions.last_scrub_request_number,
             };
-            self.outbox.enqueue(|out| {
-                Frame::write(
-                    out,
-                    request_id,
-                    FrameKind::Success,
-                    0,
-                    &AtLevel(self.peer_max_feature_level, &response),
-                )
-            });
+            self.outbox
+                .enqueue(|out| Frame::write(out, request_id, FrameKind::Success, 0, &response));
         } else {
             // Only a leader with a quorum may acknowledge the heartbeat. Without a quorum, this
             // replica may have been replaced by a leader that it does not know. Return an error, so
