@@ -12,7 +12,7 @@ use crate::replication::{self, ReplicationByBucket};
 use crate::shapes::ShapesInUse;
 use crate::stripes::{StripeRedundancy, is_group_responsive};
 use crate::{ReportError, events, fetch_cluster_status};
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tenfour_metadata_client::api::cluster::ClusterStatus;
@@ -108,71 +108,74 @@ pub struct ClusterHealth {
 
 impl ClusterHealth {
     /// Queries the cluster. Fails if metadata group 0 is unavailable.
-    pub async fn collect(
+    #[inline(never)]
+    pub fn collect(
         metadata: &Metadata,
         limits: HealthTimeLimits,
-    ) -> Result<Self, ReportError> {
-        let groups = metadata.index_groups();
-        let (
-            heartbeats_result,
-            metadata_status_result,
-            is_responsive_by_group,
-            event_backlogs_result,
-            replication_result,
-        ) = futures::join!(
-            wait_for_heartbeats(metadata, limits),
-            metadata.status(),
-            join_all(groups.iter().map(|group| is_group_responsive(
-                metadata,
-                *group,
-                limits.response_timeout
-            ))),
-            timeout(limits.response_timeout, events::fetch_backlogs(metadata)),
-            timeout(
+    ) -> BoxFuture<'_, Result<Self, ReportError>> {
+        Box::pin(async move {
+            let groups = metadata.index_groups();
+            let (
+                heartbeats_result,
+                metadata_status_result,
+                is_responsive_by_group,
+                event_backlogs_result,
+                replication_result,
+            ) = futures::join!(
+                wait_for_heartbeats(metadata, limits),
+                metadata.status(),
+                join_all(groups.iter().map(|group| is_group_responsive(
+                    metadata,
+                    *group,
+                    limits.response_timeout
+                ))),
+                timeout(limits.response_timeout, events::fetch_backlogs(metadata)),
+                timeout(
+                    limits.response_timeout,
+                    replication::fetch_by_bucket(metadata)
+                ),
+            );
+            let (status, silent_node_ids) = heartbeats_result?;
+            let shapes = timeout(
                 limits.response_timeout,
-                replication::fetch_by_bucket(metadata)
-            ),
-        );
-        let (status, silent_node_ids) = heartbeats_result?;
-        let shapes = timeout(
-            limits.response_timeout,
-            ShapesInUse::fetch(metadata, &status.map),
-        )
-        .await;
-        let shapes = shapes.unwrap_or_else(|_| ShapesInUse::assume_worst_case(&status.map));
-        let mut health =
-            Self::new(status, silent_node_ids, metadata_status_result?).with_shapes(shapes);
-        health.event_backlogs = event_backlogs_result.unwrap_or_default();
-        health.replication = replication_result.ok().and_then(Result::ok);
-        health.imports = timeout(limits.response_timeout, imports::fetch_statuses(metadata))
-            .await
-            .unwrap_or_default();
-        let mut available_groups = Vec::new();
-        for (group, is_responsive) in groups.into_iter().zip(is_responsive_by_group) {
-            let group_list = if is_responsive {
-                &mut available_groups
-            } else {
-                &mut health.unavailable_groups
-            };
-            group_list.push(group);
-        }
-        let misplaced_scan_timeout = limits.misplaced_scan_timeout;
-        let full_scan_timeout = limits.full_scan_timeout;
-        let mut stripe_redundancy = StripeRedundancy::scan(
-            metadata,
-            &health.effective_map,
-            &available_groups,
-            misplaced_scan_timeout,
-            full_scan_timeout,
-        )
-        .await;
-        if !health.unavailable_groups.is_empty() {
-            (
-                stripe_redundancy.has_scanned_all_misplaced,
-                stripe_redundancy.has_exact_counts,
-            ) = (false, false);
-        }
-        Ok(health.with_stripe_redundancy(stripe_redundancy))
+                ShapesInUse::fetch(metadata, &status.map),
+            )
+            .await;
+            let shapes = shapes.unwrap_or_else(|_| ShapesInUse::assume_worst_case(&status.map));
+            let mut health =
+                Self::new(status, silent_node_ids, metadata_status_result?).with_shapes(shapes);
+            health.event_backlogs = event_backlogs_result.unwrap_or_default();
+            health.replication = replication_result.ok().and_then(Result::ok);
+            health.imports = timeout(limits.response_timeout, imports::fetch_statuses(metadata))
+                .await
+                .unwrap_or_default();
+            let mut available_groups = Vec::new();
+            for (group, is_responsive) in groups.into_iter().zip(is_responsive_by_group) {
+                let group_list = if is_responsive {
+                    &mut available_groups
+                } else {
+                    &mut health.unavailable_groups
+                };
+                group_list.push(group);
+            }
+            let misplaced_scan_timeout = limits.misplaced_scan_timeout;
+            let full_scan_timeout = limits.full_scan_timeout;
+            let mut stripe_redundancy = StripeRedundancy::scan(
+                metadata,
+                &health.effective_map,
+                &available_groups,
+                misplaced_scan_timeout,
+                full_scan_timeout,
+            )
+            .await;
+            if !health.unavailable_groups.is_empty() {
+                (
+                    stripe_redundancy.has_scanned_all_misplaced,
+                    stripe_redundancy.has_exact_counts,
+                ) = (false, false);
+            }
+            Ok(health.with_stripe_redundancy(stripe_redundancy))
+        })
     }
 
     /// Returns the health of a cluster without scanning its stripes. Assumes that no shard is

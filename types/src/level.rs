@@ -184,10 +184,16 @@ pub const INDEX_COMMAND_COUNTS: VariantCounts = VariantCounts(&[9, 10, 21, 32]);
 /// Queries of the metadata groups that hold the object index.
 pub const INDEX_QUERY_COUNTS: VariantCounts = VariantCounts(&[9, 13, 22, 28]);
 
+/// An enum that grows from level to level. Implemented for each type with [`variant_index`], so that
+/// the enum's serializer is compiled only in the crate that defines it.
+pub trait Variant {
+    fn index(&self) -> u32;
+}
+
 impl VariantCounts {
     /// Returns the feature level that introduced the enum variant of `value`.
-    pub fn level_of(self, value: &impl Serialize) -> Level {
-        let value_variant_index = variant_index(value);
+    pub fn level_of(self, value: &dyn Variant) -> Level {
+        let value_variant_index = value.index();
         let earlier_level_count = self
             .0
             .iter()
@@ -199,7 +205,7 @@ impl VariantCounts {
 
 /// Returns the index of an enum value's variant, read from the start of the value's postcard
 /// encoding.
-fn variant_index(value: &impl Serialize) -> u32 {
+pub fn variant_index(value: &impl Serialize) -> u32 {
     let mut encoded_prefix = [0; 5];
     // Only the first bytes are needed, so ignore the error that the buffer is too small.
     let _ = postcard::to_slice(value, &mut encoded_prefix);
@@ -215,6 +221,12 @@ mod tests {
         Old { large_payload: [u64; 8] },
         Newer(Vec<u8>),
         Newest,
+    }
+
+    impl Variant for GrowingEnum {
+        fn index(&self) -> u32 {
+            variant_index(self)
+        }
     }
 
     #[test]

@@ -12,6 +12,7 @@ use crate::requester::{AccessRequest, LookupAuthorizer};
 use crate::transfer::{AccessError, Authorize as _, BatchLookup, OpenObject, ReadError, ReadRange};
 use crate::{Backend, OpError};
 use futures::StreamExt as _;
+use futures::future::BoxFuture;
 use std::time::{Duration, Instant};
 use tenfour_kms::CustomerKey;
 use tenfour_metadata_client::api::Config;
@@ -90,71 +91,74 @@ pub type OpenResult = Result<OpenObject, Rejection>;
 /// Authorizes the reads and opens their objects. All reads must have the same requester and bucket.
 /// Returns one result per element of `requested_reads`. An element that is already an error, for
 /// example because its key is invalid, is returned unchanged.
-pub async fn open_many(
-    backend: &dyn Backend,
-    requested_reads: &[Result<BatchRead, Rejection>],
-    customer_key: Option<&CustomerKey>,
-) -> Vec<OpenResult> {
-    let valid_reads = || requested_reads.iter().flatten();
-    let keys_and_ranges: Vec<_> = valid_reads().map(|read| (&read.key, read.range)).collect();
-    let first_read = valid_reads().next();
-    let batch_lookup_result = match first_read {
-        Some(read) => {
-            let authorizer = LookupAuthorizer(&read.access_request);
-            backend.look_up_many(&authorizer, &keys_and_ranges).await
-        }
-        None => Ok(BatchLookup::skipped(backend.config(), 0)),
-    };
-    let BatchLookup {
-        config,
-        open_results,
-    } = batch_lookup_result.unwrap_or_else(|error| BatchLookup {
-        config: backend.config(),
-        open_results: keys_and_ranges
-            .iter()
-            .map(|_| Some(Err(error.clone())))
-            .collect(),
-    });
-    let mut lookup_results = open_results.into_iter();
-    let mut results = Vec::with_capacity(requested_reads.len());
-    let mut deferred_opens = Vec::new();
-    for (read_index, requested_read) in requested_reads.iter().enumerate() {
-        let read = match requested_read {
-            Ok(read) => read,
-            Err(error) => {
-                results.push(Some(Err(error.clone())));
-                continue;
+#[inline(never)]
+pub fn open_many<'a>(
+    backend: &'a dyn Backend,
+    requested_reads: &'a [Result<BatchRead, Rejection>],
+    customer_key: Option<&'a CustomerKey>,
+) -> BoxFuture<'a, Vec<OpenResult>> {
+    Box::pin(async move {
+        let valid_reads = || requested_reads.iter().flatten();
+        let keys_and_ranges: Vec<_> = valid_reads().map(|read| (&read.key, read.range)).collect();
+        let first_read = valid_reads().next();
+        let batch_lookup_result = match first_read {
+            Some(read) => {
+                let authorizer = LookupAuthorizer(&read.access_request);
+                backend.look_up_many(&authorizer, &keys_and_ranges).await
             }
+            None => Ok(BatchLookup::skipped(backend.config(), 0)),
         };
-        let lookup_result = lookup_results.next().flatten();
-        let authorized_object = match lookup_result
-            .and_then(|result| authorize_lookup_result(backend, &config, read, result))
-        {
-            Some(Err(error)) => {
-                results.push(Some(Err(error.into())));
-                continue;
-            }
-            Some(Ok(object))
-                if object.attributes.encryption.is_none() && customer_key.is_none() =>
+        let BatchLookup {
+            config,
+            open_results,
+        } = batch_lookup_result.unwrap_or_else(|error| BatchLookup {
+            config: backend.config(),
+            open_results: keys_and_ranges
+                .iter()
+                .map(|_| Some(Err(error.clone())))
+                .collect(),
+        });
+        let mut lookup_results = open_results.into_iter();
+        let mut results = Vec::with_capacity(requested_reads.len());
+        let mut deferred_opens = Vec::new();
+        for (read_index, requested_read) in requested_reads.iter().enumerate() {
+            let read = match requested_read {
+                Ok(read) => read,
+                Err(error) => {
+                    results.push(Some(Err(error.clone())));
+                    continue;
+                }
+            };
+            let lookup_result = lookup_results.next().flatten();
+            let authorized_object = match lookup_result
+                .and_then(|result| authorize_lookup_result(backend, &config, read, result))
             {
-                results.push(Some(Ok(object)));
-                continue;
-            }
-            Some(Ok(object)) => Some(object),
-            None => None,
-        };
-        results.push(None);
-        deferred_opens.push(Box::pin(async move {
-            let result = open_and_unlock(backend, read, authorized_object, customer_key).await;
-            (read_index, result.map_err(Rejection::from))
-        }));
-    }
-    let mut deferred_open_results =
-        futures::stream::iter(deferred_opens).buffer_unordered(CONCURRENT_OPENS_MAX);
-    while let Some((read_index, result)) = deferred_open_results.next().await {
-        results[read_index] = Some(result);
-    }
-    results.into_iter().flatten().collect()
+                Some(Err(error)) => {
+                    results.push(Some(Err(error.into())));
+                    continue;
+                }
+                Some(Ok(object))
+                    if object.attributes.encryption.is_none() && customer_key.is_none() =>
+                {
+                    results.push(Some(Ok(object)));
+                    continue;
+                }
+                Some(Ok(object)) => Some(object),
+                None => None,
+            };
+            results.push(None);
+            deferred_opens.push(Box::pin(async move {
+                let result = open_and_unlock(backend, read, authorized_object, customer_key).await;
+                (read_index, result.map_err(Rejection::from))
+            }));
+        }
+        let mut deferred_open_results =
+            futures::stream::iter(deferred_opens).buffer_unordered(CONCURRENT_OPENS_MAX);
+        while let Some((read_index, result)) = deferred_open_results.next().await {
+            results[read_index] = Some(result);
+        }
+        results.into_iter().flatten().collect()
+    })
 }
 
 /// Authorizes a read, given the result of the batched lookup. Returns that result if the requester

@@ -4,7 +4,7 @@ use crate::requester::{AccessRequest, Requester, root_user};
 use crate::transfer::{AccessError, Authorize as _, AuthorizedBucket};
 use crate::upload_listing::{self, ListUploadsRequest};
 use crate::{Backend, GroupSelector, OpError, listing, now_ms, upload};
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use std::sync::Arc;
 use tenfour_access::Identity;
 use tenfour_metadata_client::api::cluster::{BucketChange, BucketSettings, ClusterSuccess};
@@ -61,47 +61,51 @@ pub async fn list(
 
 /// Creates a bucket with initial settings. The bucket belongs to the requester, or to root if the
 /// requester is a role or an IAM user.
-pub async fn create(
-    backend: &dyn Backend,
-    requester: &Requester,
+#[inline(never)]
+pub fn create<'a>(
+    backend: &'a dyn Backend,
+    requester: &'a Requester,
     bucket_name: BucketName,
     settings: BucketSettings,
-) -> Result<Bucket, OpError> {
-    let config = backend.refresh_config().await?;
-    let bucket_arn = format!("arn:aws:s3:::{bucket_name}");
-    let identity = requester.authorize_account_action(&config, "s3:CreateBucket", &bucket_arn)?;
-    let object_lock_actions = [
-        "s3:PutBucketVersioning",
-        "s3:PutBucketObjectLockConfiguration",
-    ];
-    for action in object_lock_actions
-        .iter()
-        .filter(|_| settings.object_lock.is_some())
-    {
-        requester.authorize_account_action(&config, action, &bucket_arn)?;
-    }
-    let owner_access_key = owner_for_new_bucket(&config, &identity)?.access_key;
-    let created_ms = now_ms();
-    // If the settings are the defaults, use `CreateBucket`. Unlike `CreateBucketWithSettings`, it
-    // is supported at every cluster feature level.
-    let command = if settings == BucketSettings::default() {
-        ClusterCommand::CreateBucket {
-            name: bucket_name,
-            owner_access_key,
-            created_ms,
+) -> BoxFuture<'a, Result<Bucket, OpError>> {
+    Box::pin(async move {
+        let config = backend.refresh_config().await?;
+        let bucket_arn = format!("arn:aws:s3:::{bucket_name}");
+        let identity =
+            requester.authorize_account_action(&config, "s3:CreateBucket", &bucket_arn)?;
+        let object_lock_actions = [
+            "s3:PutBucketVersioning",
+            "s3:PutBucketObjectLockConfiguration",
+        ];
+        for action in object_lock_actions
+            .iter()
+            .filter(|_| settings.object_lock.is_some())
+        {
+            requester.authorize_account_action(&config, action, &bucket_arn)?;
         }
-    } else {
-        ClusterCommand::CreateBucketWithSettings {
-            name: bucket_name,
-            owner_access_key,
-            created_ms,
-            settings,
+        let owner_access_key = owner_for_new_bucket(&config, &identity)?.access_key;
+        let created_ms = now_ms();
+        // If the settings are the defaults, use `CreateBucket`. Unlike `CreateBucketWithSettings`, it
+        // is supported at every cluster feature level.
+        let command = if settings == BucketSettings::default() {
+            ClusterCommand::CreateBucket {
+                name: bucket_name,
+                owner_access_key,
+                created_ms,
+            }
+        } else {
+            ClusterCommand::CreateBucketWithSettings {
+                name: bucket_name,
+                owner_access_key,
+                created_ms,
+                settings,
+            }
+        };
+        match backend.commit_cluster_command(command).await? {
+            ClusterSuccess::Bucket(bucket) => Ok(bucket),
+            _ => Err(OpError::unexpected_response("CreateBucket")),
         }
-    };
-    match backend.commit_cluster_command(command).await? {
-        ClusterSuccess::Bucket(bucket) => Ok(bucket),
-        _ => Err(OpError::unexpected_response("CreateBucket")),
-    }
+    })
 }
 
 /// Authorizes the request against the latest cluster configuration, and returns the requested
@@ -144,53 +148,56 @@ pub async fn change_settings(
 /// 3. Deletes the bucket if there are none, and reopens it otherwise.
 ///
 /// If this gateway crashes after step 1, the bucket stays closed until the next DeleteBucket.
-pub async fn delete_bucket(
-    backend: &dyn Backend,
-    access_request: &AccessRequest,
-) -> Result<(), OpError> {
-    let Bucket {
-        id: bucket, state, ..
-    } = authorized_bucket(backend, access_request).await?;
-    // Treat a bucket that is being imported from another store as not empty, because some of its
-    // objects may not have been copied yet.
-    if backend
-        .config()
-        .bucket_settings(bucket)
-        .documents
-        .contains_key(IMPORT_DOCUMENT)
-    {
-        return Err(OpError::BucketNotEmpty);
-    }
-    // If the bucket has multipart uploads but no objects, abort the uploads. Skip this step if an
-    // earlier DeleteBucket left the bucket closed, because a closed bucket rejects aborts.
-    if state == BucketState::Open
-        && !has_no_objects_or_uploads(backend, access_request, bucket).await?
-    {
-        ensure_no_objects(backend, access_request).await?;
-        abort_uploads(backend, access_request).await?;
-    }
-    let ClusterSuccess::Closing {
-        deletion_attempt, ..
-    } = backend
-        .commit_cluster_command(ClusterCommand::CloseBucket { bucket })
-        .await?
-    else {
-        return Err(OpError::unexpected_response("CloseBucket"));
-    };
-    let is_empty_result = has_no_objects_or_uploads(backend, access_request, bucket).await;
-    let is_empty = matches!(is_empty_result, Ok(true));
-    backend
-        .commit_cluster_command(ClusterCommand::FinishCloseBucket {
-            bucket,
-            deletion_attempt,
-            is_empty,
-        })
-        .await?;
-    if is_empty_result? {
-        Ok(())
-    } else {
-        Err(OpError::BucketNotEmpty)
-    }
+#[inline(never)]
+pub fn delete_bucket<'a>(
+    backend: &'a dyn Backend,
+    access_request: &'a AccessRequest,
+) -> BoxFuture<'a, Result<(), OpError>> {
+    Box::pin(async move {
+        let Bucket {
+            id: bucket, state, ..
+        } = authorized_bucket(backend, access_request).await?;
+        // Treat a bucket that is being imported from another store as not empty, because some of its
+        // objects may not have been copied yet.
+        if backend
+            .config()
+            .bucket_settings(bucket)
+            .documents
+            .contains_key(IMPORT_DOCUMENT)
+        {
+            return Err(OpError::BucketNotEmpty);
+        }
+        // If the bucket has multipart uploads but no objects, abort the uploads. Skip this step if an
+        // earlier DeleteBucket left the bucket closed, because a closed bucket rejects aborts.
+        if state == BucketState::Open
+            && !has_no_objects_or_uploads(backend, access_request, bucket).await?
+        {
+            ensure_no_objects(backend, access_request).await?;
+            abort_uploads(backend, access_request).await?;
+        }
+        let ClusterSuccess::Closing {
+            deletion_attempt, ..
+        } = backend
+            .commit_cluster_command(ClusterCommand::CloseBucket { bucket })
+            .await?
+        else {
+            return Err(OpError::unexpected_response("CloseBucket"));
+        };
+        let is_empty_result = has_no_objects_or_uploads(backend, access_request, bucket).await;
+        let is_empty = matches!(is_empty_result, Ok(true));
+        backend
+            .commit_cluster_command(ClusterCommand::FinishCloseBucket {
+                bucket,
+                deletion_attempt,
+                is_empty,
+            })
+            .await?;
+        if is_empty_result? {
+            Ok(())
+        } else {
+            Err(OpError::BucketNotEmpty)
+        }
+    })
 }
 
 async fn ensure_no_objects(

@@ -6,6 +6,7 @@ use crate::retention::{resolve_governance_bypass, wait_if_retention_just_expired
 use crate::transfer::AuthorizedBucket;
 use crate::{Backend, OpError, actions, condition_keys, now_ms, reading};
 use futures::StreamExt as _;
+use futures::future::BoxFuture;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tenfour_metadata_client::api::IndexCommand;
 use tenfour_metadata_client::api::index::{DeleteConditions, EventKind, IndexSuccess, NewVersion};
@@ -102,58 +103,61 @@ pub struct DeleteOutcome {
 
 /// Deletes an object or version. Deleting a missing object succeeds, unless a precondition requires
 /// it to exist.
-pub async fn delete_one(
-    backend: &dyn Backend,
-    access_request: &AccessRequest,
-    delete_request: &DeleteRequest,
-) -> Result<DeleteOutcome, OpError> {
-    let deleted_at_ms = now_ms();
-    let access_request = reading::with_precondition_permission(
-        backend,
-        access_request,
-        &delete_request.key,
-        &delete_request.conditions.precondition,
-    )
-    .await?;
-    let (access_request, bypass_governance) =
-        resolve_governance_bypass(backend, &access_request, delete_request.bypass_governance);
-    let delete_request = DeleteRequest {
-        bypass_governance,
-        ..delete_request.clone()
-    };
-    // Set by each call of `build_command`. A bucket counts as versioned if its versioning is
-    // enabled or suspended.
-    let is_bucket_versioned = AtomicBool::new(false);
-    let build_command = |bucket: &AuthorizedBucket, _: CommandId| {
-        is_bucket_versioned.store(bucket.is_versioned(), Ordering::Relaxed);
-        delete_request.to_command(bucket, deleted_at_ms)
-    };
-    let mut result = backend
-        .commit(&access_request, &delete_request.key, &build_command)
-        .await;
-    if matches!(result, Err(OpError::Locked))
-        && wait_if_retention_just_expired(
+#[inline(never)]
+pub fn delete_one<'a>(
+    backend: &'a dyn Backend,
+    access_request: &'a AccessRequest,
+    delete_request: &'a DeleteRequest,
+) -> BoxFuture<'a, Result<DeleteOutcome, OpError>> {
+    Box::pin(async move {
+        let deleted_at_ms = now_ms();
+        let access_request = reading::with_precondition_permission(
             backend,
-            &access_request,
+            access_request,
             &delete_request.key,
-            delete_request.version,
+            &delete_request.conditions.precondition,
         )
-        .await
-    {
-        result = backend
+        .await?;
+        let (access_request, bypass_governance) =
+            resolve_governance_bypass(backend, &access_request, delete_request.bypass_governance);
+        let delete_request = DeleteRequest {
+            bypass_governance,
+            ..delete_request.clone()
+        };
+        // Set by each call of `build_command`. A bucket counts as versioned if its versioning is
+        // enabled or suspended.
+        let is_bucket_versioned = AtomicBool::new(false);
+        let build_command = |bucket: &AuthorizedBucket, _: CommandId| {
+            is_bucket_versioned.store(bucket.is_versioned(), Ordering::Relaxed);
+            delete_request.to_command(bucket, deleted_at_ms)
+        };
+        let mut result = backend
             .commit(&access_request, &delete_request.key, &build_command)
             .await;
-    }
-    match result? {
-        IndexSuccess::VersionDeleted {
-            version_id,
-            is_delete_marker,
-        } => Ok(DeleteOutcome {
-            version_id: version_id.filter(|_| is_bucket_versioned.into_inner()),
-            is_delete_marker,
-        }),
-        _ => Ok(DeleteOutcome::default()),
-    }
+        if matches!(result, Err(OpError::Locked))
+            && wait_if_retention_just_expired(
+                backend,
+                &access_request,
+                &delete_request.key,
+                delete_request.version,
+            )
+            .await
+        {
+            result = backend
+                .commit(&access_request, &delete_request.key, &build_command)
+                .await;
+        }
+        match result? {
+            IndexSuccess::VersionDeleted {
+                version_id,
+                is_delete_marker,
+            } => Ok(DeleteOutcome {
+                version_id: version_id.filter(|_| is_bucket_versioned.into_inner()),
+                is_delete_marker,
+            }),
+            _ => Ok(DeleteOutcome::default()),
+        }
+    })
 }
 
 /// Runs several deletions and returns their results in order. Each deletion is authorized

@@ -12,6 +12,7 @@ use crate::transfer::{
     AccessError, Authorize as _, AuthorizedBucket, OpenObject, ReadError, ReadRange,
 };
 use crate::{Backend, GroupSelector, OpError};
+use futures::future::BoxFuture;
 use std::borrow::Cow;
 use std::sync::Arc;
 use tenfour_kms::CustomerKey;
@@ -107,76 +108,80 @@ impl ReadRequest {
     }
 
     /// Opens `requested_range` of the object, or `fallback_range` if `If-Range` does not match.
-    async fn open_conditionally(
-        &self,
-        backend: &dyn Backend,
-        access_request: &AccessRequest,
-        key: &ObjectKey,
+    #[inline(never)]
+    fn open_conditionally<'a>(
+        &'a self,
+        backend: &'a dyn Backend,
+        access_request: &'a AccessRequest,
+        key: &'a ObjectKey,
         requested_range: ReadRange,
         fallback_range: ReadRange,
-    ) -> Result<ReadOutcome, OpError> {
-        let read_scope = match fallback_range {
-            ReadRange::Head if self.wants_checksums => ReadScope::Checksums,
-            ReadRange::Head => ReadScope::Metadata,
-            _ => ReadScope::Data,
-        };
-        let customer_key = self.customer_key.as_ref();
-        let not_modified_outcome = |object| {
-            ReadOutcome::NotModified(
-                ObjectMetadata::from_open_object(object)
-                    .redact_for_requester(access_request, &backend.config()),
+    ) -> BoxFuture<'a, Result<ReadOutcome, OpError>> {
+        Box::pin(async move {
+            let read_scope = match fallback_range {
+                ReadRange::Head if self.wants_checksums => ReadScope::Checksums,
+                ReadRange::Head => ReadScope::Metadata,
+                _ => ReadScope::Data,
+            };
+            let customer_key = self.customer_key.as_ref();
+            let not_modified_outcome = |object| {
+                ReadOutcome::NotModified(
+                    ObjectMetadata::from_open_object(object)
+                        .redact_for_requester(access_request, &backend.config()),
+                )
+            };
+            match open(backend, access_request, key, self.version, requested_range).await {
+                Ok(mut object) => {
+                    unlock_for_read(
+                        backend,
+                        access_request,
+                        &mut object,
+                        customer_key,
+                        read_scope,
+                    )
+                    .await?;
+                    if self.check_not_modified(&object.manifest)? {
+                        return Ok(not_modified_outcome(object));
+                    }
+                    if self.if_range_matches(&object.manifest) {
+                        return Ok(ReadOutcome::Open(self.range, object));
+                    }
+                }
+                Err(error @ (ReadError::InvalidRange { .. } | ReadError::NoSuchPart)) => {
+                    let mut head_object =
+                        open(backend, access_request, key, self.version, ReadRange::Head).await?;
+                    unlock_for_read(
+                        backend,
+                        access_request,
+                        &mut head_object,
+                        customer_key,
+                        ReadScope::Metadata,
+                    )
+                    .await?;
+                    if self.check_not_modified(&head_object.manifest)? {
+                        return Ok(not_modified_outcome(head_object));
+                    }
+                    if self.if_range_matches(&head_object.manifest) {
+                        return Err(error.into());
+                    }
+                }
+                Err(error) => return Err(error.into()),
+            }
+            let mut object =
+                open(backend, access_request, key, self.version, fallback_range).await?;
+            unlock_for_read(
+                backend,
+                access_request,
+                &mut object,
+                customer_key,
+                read_scope,
             )
-        };
-        match open(backend, access_request, key, self.version, requested_range).await {
-            Ok(mut object) => {
-                unlock_for_read(
-                    backend,
-                    access_request,
-                    &mut object,
-                    customer_key,
-                    read_scope,
-                )
-                .await?;
-                if self.check_not_modified(&object.manifest)? {
-                    return Ok(not_modified_outcome(object));
-                }
-                if self.if_range_matches(&object.manifest) {
-                    return Ok(ReadOutcome::Open(self.range, object));
-                }
+            .await?;
+            if self.check_not_modified(&object.manifest)? {
+                return Ok(not_modified_outcome(object));
             }
-            Err(error @ (ReadError::InvalidRange { .. } | ReadError::NoSuchPart)) => {
-                let mut head_object =
-                    open(backend, access_request, key, self.version, ReadRange::Head).await?;
-                unlock_for_read(
-                    backend,
-                    access_request,
-                    &mut head_object,
-                    customer_key,
-                    ReadScope::Metadata,
-                )
-                .await?;
-                if self.check_not_modified(&head_object.manifest)? {
-                    return Ok(not_modified_outcome(head_object));
-                }
-                if self.if_range_matches(&head_object.manifest) {
-                    return Err(error.into());
-                }
-            }
-            Err(error) => return Err(error.into()),
-        }
-        let mut object = open(backend, access_request, key, self.version, fallback_range).await?;
-        unlock_for_read(
-            backend,
-            access_request,
-            &mut object,
-            customer_key,
-            read_scope,
-        )
-        .await?;
-        if self.check_not_modified(&object.manifest)? {
-            return Ok(not_modified_outcome(object));
-        }
-        Ok(ReadOutcome::Open(ReadRange::All, object))
+            Ok(ReadOutcome::Open(ReadRange::All, object))
+        })
     }
 
     /// Whether `If-Range` is absent or matches the object.

@@ -7,6 +7,7 @@ use crate::identity::VersionIdentity;
 use crate::requester::{AccessRequest, LookupAuthorizer};
 use crate::transfer::{Authorize, AuthorizedBucket, WriteError};
 use crate::{Backend, GroupSelector, OpError, attributes, condition_keys, now_ms, reading};
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,57 +29,60 @@ pub const DEFAULT_CHECKSUM_SETTING: (ChecksumKind, bool) = (ChecksumKind::Crc64N
 const PARTS_PAGE_SIZE: u32 = 1000;
 
 /// Creates a multipart upload.
-pub async fn create(
-    backend: &dyn Backend,
-    access_request: &AccessRequest,
-    key: &ObjectKey,
+#[inline(never)]
+pub fn create<'a>(
+    backend: &'a dyn Backend,
+    access_request: &'a AccessRequest,
+    key: &'a ObjectKey,
     mut headers: Headers,
-    write_encryption: &WriteEncryption,
+    write_encryption: &'a WriteEncryption,
     checksum_setting: Option<(ChecksumKind, bool)>,
-) -> Result<UploadId, OpError> {
-    write_encryption.add_to_headers(&mut headers);
-    attributes::check_feature_level(&headers, backend.feature_level())
-        .map_err(|error| OpError::InsufficientFeatureLevel(error.to_string()))?;
-    let last_command_id = Mutex::new(None);
-    let created_ms = now_ms();
-    // Record the initiator even if the bucket has ACLs disabled, because the initiator may list the
-    // parts and abort the upload. The initiator is stored in the owner attribute of the future
-    // object. If ACLs are disabled, that attribute is dropped when the upload completes.
-    let initiator_id = access_request
-        .writer(&backend.config())
-        .filter(|_| backend.feature_level() >= OBJECT_VERSIONING_LEVEL);
-    let build_command = |bucket: &AuthorizedBucket, command_id: CommandId| {
-        *last_command_id.lock() = Some(command_id);
-        let mut headers = headers.clone();
-        // The object is owned by the upload's initiator, regardless of who completes it.
-        let non_owner_initiator_id = initiator_id
-            .as_deref()
-            .filter(|initiator_id| *initiator_id != bucket.owner);
-        attributes::set_owner_if_absent(
-            &mut headers,
-            bucket.writer_id.as_deref().or(non_owner_initiator_id),
-        );
-        IndexCommand::CreateUpload {
-            bucket: bucket.id,
-            key: key.clone(),
-            headers,
-            checksum: checksum_setting,
-            created_ms,
-        }
-    };
-    let authorizer = write_encryption.wrap_authorizer(access_request);
-    let result = backend.commit(&authorizer, key, &build_command).await;
-    result.map_err(|error| {
-        if authorizer.has_encryption_changed() {
-            WriteError::EncryptionChanged.into()
-        } else {
-            error
-        }
-    })?;
-    let command_id = last_command_id.lock().take();
-    command_id
-        .map(UploadId)
-        .ok_or_else(|| OpError::unexpected_response("CreateUpload"))
+) -> BoxFuture<'a, Result<UploadId, OpError>> {
+    Box::pin(async move {
+        write_encryption.add_to_headers(&mut headers);
+        attributes::check_feature_level(&headers, backend.feature_level())
+            .map_err(|error| OpError::InsufficientFeatureLevel(error.to_string()))?;
+        let last_command_id = Mutex::new(None);
+        let created_ms = now_ms();
+        // Record the initiator even if the bucket has ACLs disabled, because the initiator may list the
+        // parts and abort the upload. The initiator is stored in the owner attribute of the future
+        // object. If ACLs are disabled, that attribute is dropped when the upload completes.
+        let initiator_id = access_request
+            .writer(&backend.config())
+            .filter(|_| backend.feature_level() >= OBJECT_VERSIONING_LEVEL);
+        let build_command = |bucket: &AuthorizedBucket, command_id: CommandId| {
+            *last_command_id.lock() = Some(command_id);
+            let mut headers = headers.clone();
+            // The object is owned by the upload's initiator, regardless of who completes it.
+            let non_owner_initiator_id = initiator_id
+                .as_deref()
+                .filter(|initiator_id| *initiator_id != bucket.owner);
+            attributes::set_owner_if_absent(
+                &mut headers,
+                bucket.writer_id.as_deref().or(non_owner_initiator_id),
+            );
+            IndexCommand::CreateUpload {
+                bucket: bucket.id,
+                key: key.clone(),
+                headers,
+                checksum: checksum_setting,
+                created_ms,
+            }
+        };
+        let authorizer = write_encryption.wrap_authorizer(access_request);
+        let result = backend.commit(&authorizer, key, &build_command).await;
+        result.map_err(|error| {
+            if authorizer.has_encryption_changed() {
+                WriteError::EncryptionChanged.into()
+            } else {
+                error
+            }
+        })?;
+        let command_id = last_command_id.lock().take();
+        command_id
+            .map(UploadId)
+            .ok_or_else(|| OpError::unexpected_response("CreateUpload"))
+    })
 }
 
 /// Returns one page of an upload's parts.
@@ -237,105 +241,112 @@ pub struct CompletedUpload {
 
 /// Completes an upload. This operation is idempotent. If the upload's encryption key cannot be
 /// used, the call fails and leaves the upload unchanged.
-pub async fn complete(
-    backend: &dyn Backend,
-    access_request: &AccessRequest,
-    key: &ObjectKey,
+#[inline(never)]
+pub fn complete<'a>(
+    backend: &'a dyn Backend,
+    access_request: &'a AccessRequest,
+    key: &'a ObjectKey,
     upload_id: UploadId,
-    completion: &CompleteUploadRequest,
-) -> Result<CompletedUpload, OpError> {
-    check_part_count_and_order(&completion.parts)?;
-    let access_request = reading::with_precondition_permission(
-        backend,
-        access_request,
-        key,
-        &completion.precondition,
-    )
-    .await?;
-    let access_request = &access_request.with_event_kind(EventKind::Complete);
-    let manifest = match fetch_all_parts(backend, access_request, key, upload_id).await {
-        Ok((upload, stored_parts)) => {
-            let manifest = build_manifest(&upload, &stored_parts, completion)?;
-            backend
-                .check_quota_for_completion(access_request, key)
-                .await?;
-            manifest
-        }
-        // An earlier request may have completed the upload. Send the command anyway. If the upload
-        // was completed, the metadata service returns the original result.
-        Err(OpError::NoSuchUpload) => placeholder_manifest(upload_id, completion),
-        Err(error) => return Err(error),
-    };
-    let (headers, attributes) = attributes::split_attributes(manifest.headers.clone());
-    let write_encryption =
-        WriteEncryption::for_completion(backend, access_request, attributes.encryption.as_deref())
-            .await?;
-    let copied_version_identity = VersionIdentity::from_headers(&headers);
-    // Set by `build_command`, so that it reflects the bucket settings that the last commit attempt
-    // used.
-    let is_bucket_versioned = AtomicBool::new(false);
-    let build_command = |bucket: &AuthorizedBucket, completion_command_id: CommandId| {
-        is_bucket_versioned.store(bucket.is_versioned(), Ordering::Relaxed);
-        let manifest = Manifest {
-            version: completion_command_id,
-            headers: headers.clone(),
-            ..manifest.clone()
+    completion: &'a CompleteUploadRequest,
+) -> BoxFuture<'a, Result<CompletedUpload, OpError>> {
+    Box::pin(async move {
+        check_part_count_and_order(&completion.parts)?;
+        let access_request = reading::with_precondition_permission(
+            backend,
+            access_request,
+            key,
+            &completion.precondition,
+        )
+        .await?;
+        let access_request = &access_request.with_event_kind(EventKind::Complete);
+        let manifest = match fetch_all_parts(backend, access_request, key, upload_id).await {
+            Ok((upload, stored_parts)) => {
+                let manifest = build_manifest(&upload, &stored_parts, completion)?;
+                backend
+                    .check_quota_for_completion(access_request, key)
+                    .await?;
+                manifest
+            }
+            // An earlier request may have completed the upload. Send the command anyway. If the upload
+            // was completed, the metadata service returns the original result.
+            Err(OpError::NoSuchUpload) => placeholder_manifest(upload_id, completion),
+            Err(error) => return Err(error),
         };
-        if let Some(copied_version_identity) = &copied_version_identity {
-            return copied_version_identity.build_insert_command(
-                bucket,
-                key.clone(),
-                manifest,
-                attributes.clone(),
-                Vec::new(),
-            );
-        }
-        let new_version = bucket.new_version_params(key, attributes.clone(), manifest.modified_ms);
-        let bucket = bucket.id;
-        let key = key.clone();
-        let precondition = completion.precondition.clone();
-        match new_version {
-            None => IndexCommand::CompleteUpload {
-                bucket,
-                key,
-                upload: upload_id,
-                precondition,
-                manifest,
-            },
-            Some(new_version) => IndexCommand::CompleteVersionedUpload {
-                bucket,
-                key,
-                upload: upload_id,
-                precondition,
-                manifest,
-                new_version,
-            },
-        }
-    };
-    let authorizer = write_encryption.wrap_authorizer(access_request);
-    let commit_result = backend.commit(&authorizer, key, &build_command).await;
-    let commit_success = commit_result.map_err(|error| {
-        if authorizer.has_encryption_changed() {
-            WriteError::EncryptionChanged.into()
-        } else {
-            error
-        }
-    })?;
-    let (etag, committed_version_id) = match commit_success {
-        IndexSuccess::Completed { etag, .. } => (etag, None),
-        IndexSuccess::CompletedVersion {
-            etag, version_id, ..
-        } => (etag, Some(version_id)),
-        _ => return Err(OpError::unexpected_response("CompleteUpload")),
-    };
-    let version_id = committed_version_id.filter(|_| is_bucket_versioned.into_inner());
-    let checksum = manifest.checksums.into_iter().next();
-    let encryption = attributes.encryption;
-    Ok(CompletedUpload {
-        etag,
-        checksum,
-        version_id,
-        encryption,
+        let (headers, attributes) = attributes::split_attributes(manifest.headers.clone());
+        let write_encryption = WriteEncryption::for_completion(
+            backend,
+            access_request,
+            attributes.encryption.as_deref(),
+        )
+        .await?;
+        let copied_version_identity = VersionIdentity::from_headers(&headers);
+        // Set by `build_command`, so that it reflects the bucket settings that the last commit attempt
+        // used.
+        let is_bucket_versioned = AtomicBool::new(false);
+        let build_command = |bucket: &AuthorizedBucket, completion_command_id: CommandId| {
+            is_bucket_versioned.store(bucket.is_versioned(), Ordering::Relaxed);
+            let manifest = Manifest {
+                version: completion_command_id,
+                headers: headers.clone(),
+                ..manifest.clone()
+            };
+            if let Some(copied_version_identity) = &copied_version_identity {
+                return copied_version_identity.build_insert_command(
+                    bucket,
+                    key.clone(),
+                    manifest,
+                    attributes.clone(),
+                    Vec::new(),
+                );
+            }
+            let new_version =
+                bucket.new_version_params(key, attributes.clone(), manifest.modified_ms);
+            let bucket = bucket.id;
+            let key = key.clone();
+            let precondition = completion.precondition.clone();
+            match new_version {
+                None => IndexCommand::CompleteUpload {
+                    bucket,
+                    key,
+                    upload: upload_id,
+                    precondition,
+                    manifest,
+                },
+                Some(new_version) => IndexCommand::CompleteVersionedUpload {
+                    bucket,
+                    key,
+                    upload: upload_id,
+                    precondition,
+                    manifest,
+                    new_version,
+                },
+            }
+        };
+        let authorizer = write_encryption.wrap_authorizer(access_request);
+        let commit_result = backend.commit(&authorizer, key, &build_command).await;
+        let commit_success = commit_result.map_err(|error| {
+            if authorizer.has_encryption_changed() {
+                WriteError::EncryptionChanged.into()
+            } else {
+                error
+            }
+        })?;
+        let (etag, committed_version_id) = match commit_success {
+            IndexSuccess::Completed { etag, .. } => (etag, None),
+            IndexSuccess::CompletedVersion {
+                etag, version_id, ..
+            } => (etag, Some(version_id)),
+            _ => return Err(OpError::unexpected_response("CompleteUpload")),
+        };
+        let version_id = committed_version_id.filter(|_| is_bucket_versioned.into_inner());
+        let checksum = manifest.checksums.into_iter().next();
+        let encryption = attributes.encryption;
+        Ok(CompletedUpload {
+            etag,
+            checksum,
+            version_id,
+            encryption,
+        })
     })
 }
 

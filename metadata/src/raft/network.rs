@@ -44,7 +44,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::net::{
-    Connection, ExpectedPeer, Frame, FrameKind, Link, LinkError, LocalIdentity,
+    Connection, ExpectedPeer, Frame, FrameKind, Link, LinkError, LocalIdentity, postcard_encoder,
 };
 use tenfour_types::{HostPort, Scaled};
 use thiserror::Error;
@@ -429,14 +429,6 @@ fn rejection_reason(response: &Frame) -> String {
     response
         .decode()
         .unwrap_or_else(|| format!("{:?}", response.kind))
-}
-
-fn postcard_encoder<T: Serialize>(value: &T) -> impl FnOnce(&mut Vec<u8>) -> io::Result<()> {
-    move |out| {
-        postcard::to_io(value, out)
-            .map(drop)
-            .map_err(|_| io::ErrorKind::InvalidInput.into())
-    }
 }
 
 /// Whether a vote request was rejected only because of a candidate with an older log. This is the

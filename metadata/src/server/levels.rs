@@ -14,13 +14,12 @@
 
 use crate::raft_types::Replica;
 use crate::server::ReplicaCore;
-use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
-use tenfour_metadata_client::api::{ClusterCommand, ClusterEnvelope, LevelStatus};
+use tenfour_metadata_client::api::{ClusterCommand, LevelStatus};
 use tenfour_placement::{ClusterMap, NodeState};
 use tenfour_types::{Level, NodeId, Scaled};
 
@@ -178,15 +177,7 @@ pub(super) async fn monitor_feature_levels(core: Arc<ReplicaCore>) {
 async fn raise_level(core: &ReplicaCore) {
     let level = Level::process_max();
     let command = ClusterCommand::RaiseLevel { level };
-    let Ok(envelope_bytes) = postcard::to_stdvec(&ClusterEnvelope { id: None, command }) else {
-        return;
-    };
-    if core
-        .cluster_group()
-        .commit_and_wait(Bytes::from(envelope_bytes))
-        .await
-        .is_ok()
-    {
+    if core.try_commit(command).await {
         tracing::info!(%level, "raised the cluster feature level: all processes support the new level");
     }
 }

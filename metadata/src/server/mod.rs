@@ -44,9 +44,10 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use tenfour_metadata_client::api::User;
 use tenfour_metadata_client::api::cluster::GroupLocations;
+use tenfour_metadata_client::api::{ClusterCommand, ClusterEnvelope, User};
 use tenfour_metadata_client::net::{Hello, LocalIdentity as LinkIdentity};
+use tenfour_metadata_client::{Metadata, MetadataClientOptions};
 use tenfour_rdma::ClusterKey;
 use tenfour_types::Scaled;
 use tenfour_types::limits::{
@@ -219,6 +220,25 @@ impl ReplicaCore {
 
     fn cluster_group(&self) -> &RaftGroup {
         self.groups.cluster_group()
+    }
+
+    /// Commits an idempotent command to group 0. Returns `false` if this replica is not the leader,
+    /// or the outcome is unknown.
+    async fn try_commit(&self, command: ClusterCommand) -> bool {
+        let encoded_command = ClusterEnvelope { id: None, command }.encode();
+        let outcome = self.cluster_group().commit_and_wait(encoded_command).await;
+        outcome.is_ok()
+    }
+
+    /// Creates a client for requests to groups that other replicas may lead.
+    fn new_client(&self, timeout: Duration) -> Metadata {
+        let addresses = self.configured_replica_addresses.values();
+        Metadata::unconnected(&MetadataClientOptions {
+            cluster: self.hello.cluster,
+            cluster_key: self.link_identity.cluster_key.clone(),
+            replica_addresses: addresses.cloned().collect(),
+            timeout,
+        })
     }
 
     /// Returns the object metadata groups that were known at startup, including those hosted on

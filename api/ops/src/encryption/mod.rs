@@ -31,6 +31,7 @@ use crate::transfer::{
 };
 use crate::{Backend, GroupSelector, OpError};
 use bucket_default::DefaultEncryptionRule;
+use futures::future::BoxFuture;
 use permission::KeyAuthorization;
 use sealed::{EncryptionGuard, SourceWithDataKey};
 use tenfour_encryption::DataKey;
@@ -94,54 +95,57 @@ impl WriteEncryption {
 
     /// Like `new`, but continues with the data key of the object, if it exists and is encrypted.
     /// The commit checks again that this is the object's key.
-    pub async fn for_append(
-        backend: &dyn Backend,
-        access_request: &AccessRequest,
-        key: &ObjectKey,
+    #[inline(never)]
+    pub fn for_append<'a>(
+        backend: &'a dyn Backend,
+        access_request: &'a AccessRequest,
+        key: &'a ObjectKey,
         encryption_request: Option<EncryptionRequest>,
-    ) -> Result<Self, OpError> {
-        let for_new_object = Self::new(backend, access_request, encryption_request).await?;
-        let Some(requested) = for_new_object.encryption_params() else {
-            return Ok(for_new_object);
-        };
-        let build_query = |bucket: &AuthorizedBucket| IndexQuery::Object {
-            bucket: bucket.id,
-            key: key.clone(),
-            range: None,
-        };
-        let response = backend
-            .query(access_request, GroupSelector::ForKey(key), &build_query)
+    ) -> BoxFuture<'a, Result<Self, OpError>> {
+        Box::pin(async move {
+            let for_new_object = Self::new(backend, access_request, encryption_request).await?;
+            let Some(requested) = for_new_object.encryption_params() else {
+                return Ok(for_new_object);
+            };
+            let build_query = |bucket: &AuthorizedBucket| IndexQuery::Object {
+                bucket: bucket.id,
+                key: key.clone(),
+                range: None,
+            };
+            let response = backend
+                .query(access_request, GroupSelector::ForKey(key), &build_query)
+                .await?;
+            let IndexResponse::Object(Some(object)) = response else {
+                return Ok(for_new_object);
+            };
+            let mismatch = || OpError::Write(AppendRejection::EncryptionMismatch.into());
+            let stored = object.attributes.encryption.filter(|stored| {
+                stored.kind == requested.kind
+                    && (stored.kind != EncryptionKind::Kms || stored.key_id == requested.key_id)
+                    && (requested.context.is_none() || stored.context == requested.context)
+            });
+            let stored = *stored.ok_or_else(mismatch)?;
+            let key_authorization = KeyAuthorization::authorize(
+                backend,
+                access_request,
+                &stored,
+                permission::MULTIPART_ACTIONS,
+            )
             .await?;
-        let IndexResponse::Object(Some(object)) = response else {
-            return Ok(for_new_object);
-        };
-        let mismatch = || OpError::Write(AppendRejection::EncryptionMismatch.into());
-        let stored = object.attributes.encryption.filter(|stored| {
-            stored.kind == requested.kind
-                && (stored.kind != EncryptionKind::Kms || stored.key_id == requested.key_id)
-                && (requested.context.is_none() || stored.context == requested.context)
-        });
-        let stored = *stored.ok_or_else(mismatch)?;
-        let key_authorization = KeyAuthorization::authorize(
-            backend,
-            access_request,
-            &stored,
-            permission::MULTIPART_ACTIONS,
-        )
-        .await?;
-        let customer_key = for_new_object.customer_key.as_ref();
-        let data_key = match backend
-            .keys()
-            .unwrap_data_key(&backend.config(), &stored, customer_key)
-            .await
-        {
-            Err(KeyError::WrongCustomerKey) => return Err(mismatch()),
-            result => result?,
-        };
-        Ok(Self {
-            data_key_and_params: Some((data_key, stored)),
-            key_authorization: Some(key_authorization),
-            ..for_new_object
+            let customer_key = for_new_object.customer_key.as_ref();
+            let data_key = match backend
+                .keys()
+                .unwrap_data_key(&backend.config(), &stored, customer_key)
+                .await
+            {
+                Err(KeyError::WrongCustomerKey) => return Err(mismatch()),
+                result => result?,
+            };
+            Ok(Self {
+                data_key_and_params: Some((data_key, stored)),
+                key_authorization: Some(key_authorization),
+                ..for_new_object
+            })
         })
     }
 
@@ -170,114 +174,120 @@ impl WriteEncryption {
     }
 
     /// Uses `encryption_request`, or the bucket's default if there is none.
-    pub async fn with_new_data_key(
-        backend: &dyn Backend,
-        bucket_name: &BucketName,
+    #[inline(never)]
+    pub fn with_new_data_key<'a>(
+        backend: &'a dyn Backend,
+        bucket_name: &'a BucketName,
         encryption_request: Option<EncryptionRequest>,
-    ) -> Result<Self, OpError> {
-        let config = backend.config();
-        let (encryption_request, bucket_rule_at_start) = match encryption_request {
-            Some(encryption_request @ EncryptionRequest::SseC(_)) => (
-                encryption_request,
-                Some(check_sse_c_allowed(backend, bucket_name).await?),
-            ),
-            Some(encryption_request) => (encryption_request, None),
-            None => {
-                let bucket_rule = DefaultEncryptionRule::for_bucket(&config, bucket_name);
-                match bucket_rule
-                    .clone()
-                    .or_else(|| fallback_encryption_rule(backend))
-                {
-                    Some(effective_rule) => (effective_rule.to_request(), Some(bucket_rule)),
-                    None => {
-                        return Ok(Self {
-                            bucket_rule_at_start: Some(None),
-                            ..Self::default()
-                        });
+    ) -> BoxFuture<'a, Result<Self, OpError>> {
+        Box::pin(async move {
+            let config = backend.config();
+            let (encryption_request, bucket_rule_at_start) = match encryption_request {
+                Some(encryption_request @ EncryptionRequest::SseC(_)) => (
+                    encryption_request,
+                    Some(check_sse_c_allowed(backend, bucket_name).await?),
+                ),
+                Some(encryption_request) => (encryption_request, None),
+                None => {
+                    let bucket_rule = DefaultEncryptionRule::for_bucket(&config, bucket_name);
+                    match bucket_rule
+                        .clone()
+                        .or_else(|| fallback_encryption_rule(backend))
+                    {
+                        Some(effective_rule) => (effective_rule.to_request(), Some(bucket_rule)),
+                        None => {
+                            return Ok(Self {
+                                bucket_rule_at_start: Some(None),
+                                ..Self::default()
+                            });
+                        }
                     }
                 }
-            }
-        };
-        let data_key_and_params = backend
-            .keys()
-            .generate_data_key(&config, &encryption_request)
-            .await?;
-        let (customer_key, requested_kms_key_name) = match encryption_request {
-            EncryptionRequest::S3 => (None, None),
-            EncryptionRequest::SseKms { key_id, .. } => (None, key_id),
-            EncryptionRequest::SseC(customer_key) => (Some(customer_key), None),
-        };
-        Ok(Self {
-            data_key_and_params: Some(data_key_and_params),
-            customer_key,
-            requested_kms_key_name,
-            bucket_rule_at_start,
-            key_authorization: None,
+            };
+            let data_key_and_params = backend
+                .keys()
+                .generate_data_key(&config, &encryption_request)
+                .await?;
+            let (customer_key, requested_kms_key_name) = match encryption_request {
+                EncryptionRequest::S3 => (None, None),
+                EncryptionRequest::SseKms { key_id, .. } => (None, key_id),
+                EncryptionRequest::SseC(customer_key) => (Some(customer_key), None),
+            };
+            Ok(Self {
+                data_key_and_params: Some(data_key_and_params),
+                customer_key,
+                requested_kms_key_name,
+                bucket_rule_at_start,
+                key_authorization: None,
+            })
         })
     }
 
     /// Prepares the encryption of one part of a multipart upload. `upload_headers` holds the
     /// headers with which the upload was created.
-    pub async fn for_part(
-        backend: &dyn Backend,
-        access_request: &AccessRequest,
-        upload_headers: &Headers,
+    #[inline(never)]
+    pub fn for_part<'a>(
+        backend: &'a dyn Backend,
+        access_request: &'a AccessRequest,
+        upload_headers: &'a Headers,
         customer_key: Option<CustomerKey>,
-    ) -> Result<Self, Rejection> {
-        let invalid_request_error =
-            |message: &'static str| Err(Rejection::new("InvalidRequest", message));
-        let Some(encryption) = attributes::parse_encryption_header(upload_headers) else {
-            return match customer_key {
-                None => Ok(Self::default()),
-                Some(_) => invalid_request_error(
-                    "The multipart upload initiate did not request encryption. Please resend the \
-                     request without sending encryption parameters.",
-                ),
-            };
-        };
-        if encryption.kind == EncryptionKind::Customer {
-            check_sse_c_allowed(backend, access_request.bucket()).await?;
-        }
-        const MISMATCH_MESSAGE: &str =
-            "The provided encryption parameters did not match the ones used originally.";
-        match backend
-            .keys()
-            .unwrap_data_key(&backend.config(), &encryption, customer_key.as_ref())
-            .await
-        {
-            _ if customer_key.is_some() && encryption.kind != EncryptionKind::Customer => {
-                invalid_request_error(MISMATCH_MESSAGE)
-            }
-            Err(KeyError::WrongCustomerKey) => invalid_request_error(MISMATCH_MESSAGE),
-            Err(KeyError::CustomerKeyNeeded) => invalid_request_error(
-                "The multipart upload initiate requested encryption. Subsequent part requests \
-                 must include the appropriate encryption parameters.",
-            ),
-            Err(error) => Err(error.into()),
-            Ok(data_key) => {
-                let key_authorization = Some(
-                    KeyAuthorization::authorize(
-                        backend,
-                        access_request,
-                        &encryption,
-                        permission::MULTIPART_ACTIONS,
-                    )
-                    .await?,
-                );
-                // Omit the SSE-KMS encryption context from the response, because it was already
-                // returned when the upload was created.
-                let encryption = Encryption {
-                    context: None,
-                    ..encryption
+    ) -> BoxFuture<'a, Result<Self, Rejection>> {
+        Box::pin(async move {
+            let invalid_request_error =
+                |message: &'static str| Err(Rejection::new("InvalidRequest", message));
+            let Some(encryption) = attributes::parse_encryption_header(upload_headers) else {
+                return match customer_key {
+                    None => Ok(Self::default()),
+                    Some(_) => invalid_request_error(
+                        "The multipart upload initiate did not request encryption. Please resend the \
+                         request without sending encryption parameters.",
+                    ),
                 };
-                Ok(Self {
-                    data_key_and_params: Some((data_key, encryption)),
-                    customer_key,
-                    key_authorization,
-                    ..Self::default()
-                })
+            };
+            if encryption.kind == EncryptionKind::Customer {
+                check_sse_c_allowed(backend, access_request.bucket()).await?;
             }
-        }
+            const MISMATCH_MESSAGE: &str =
+                "The provided encryption parameters did not match the ones used originally.";
+            match backend
+                .keys()
+                .unwrap_data_key(&backend.config(), &encryption, customer_key.as_ref())
+                .await
+            {
+                _ if customer_key.is_some() && encryption.kind != EncryptionKind::Customer => {
+                    invalid_request_error(MISMATCH_MESSAGE)
+                }
+                Err(KeyError::WrongCustomerKey) => invalid_request_error(MISMATCH_MESSAGE),
+                Err(KeyError::CustomerKeyNeeded) => invalid_request_error(
+                    "The multipart upload initiate requested encryption. Subsequent part requests \
+                     must include the appropriate encryption parameters.",
+                ),
+                Err(error) => Err(error.into()),
+                Ok(data_key) => {
+                    let key_authorization = Some(
+                        KeyAuthorization::authorize(
+                            backend,
+                            access_request,
+                            &encryption,
+                            permission::MULTIPART_ACTIONS,
+                        )
+                        .await?,
+                    );
+                    // Omit the SSE-KMS encryption context from the response, because it was already
+                    // returned when the upload was created.
+                    let encryption = Encryption {
+                        context: None,
+                        ..encryption
+                    };
+                    Ok(Self {
+                        data_key_and_params: Some((data_key, encryption)),
+                        customer_key,
+                        key_authorization,
+                        ..Self::default()
+                    })
+                }
+            }
+        })
     }
 
     /// Prepares to complete a multipart upload that is encrypted with `encryption`.

@@ -32,7 +32,10 @@ pub use index::{
 pub use level::LevelStatus;
 pub use memo::Memo;
 
+use crate::net::postcard_encoder;
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use tenfour_types::level::{Variant, variant_index};
 use tenfour_types::{CommandId, ConfigVersion, LeaseId};
 
 /// A command for one of groups 1..n. It carries an id, so that it is applied only once, however
@@ -75,4 +78,55 @@ pub struct ClusterEnvelope {
     /// Set for commands that must not be applied twice. `None` for idempotent internal commands.
     pub id: Option<CommandId>,
     pub command: ClusterCommand,
+}
+
+impl ClusterEnvelope {
+    /// Returns the command as the Raft log stores it.
+    #[inline(never)]
+    pub fn encode(&self) -> Bytes {
+        encode(self)
+    }
+}
+
+impl Envelope<IndexCommand> {
+    /// Returns the command as the Raft log stores it.
+    #[inline(never)]
+    pub fn encode(&self) -> Bytes {
+        encode(self)
+    }
+}
+
+fn encode(envelope: &impl Serialize) -> Bytes {
+    let mut bytes = Vec::new();
+    // Writing to a vector does not fail, and the leader would reject a truncated command.
+    let _ = postcard_encoder(envelope)(&mut bytes);
+    bytes.into()
+}
+
+impl Variant for ClusterCommand {
+    #[inline(never)]
+    fn index(&self) -> u32 {
+        variant_index(self)
+    }
+}
+
+impl Variant for ClusterQuery {
+    #[inline(never)]
+    fn index(&self) -> u32 {
+        variant_index(self)
+    }
+}
+
+impl Variant for IndexCommand {
+    #[inline(never)]
+    fn index(&self) -> u32 {
+        variant_index(self)
+    }
+}
+
+impl Variant for IndexQuery {
+    #[inline(never)]
+    fn index(&self) -> u32 {
+        variant_index(self)
+    }
 }

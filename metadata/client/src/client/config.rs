@@ -4,6 +4,7 @@
 use crate::api::cluster::{ConfigBatch, ConfigEntry};
 use crate::api::{ClusterQuery, ClusterResponse, Config, Delta};
 use crate::client::{Metadata, MetadataError, invalid_response_error, replace_if_newer};
+use futures::future::BoxFuture;
 use std::sync::Arc;
 use tenfour_types::ConfigVersion;
 use tenfour_types::level::{CLUSTER_QUERY_COUNTS, CONFIG_ENTRIES_LEVEL};
@@ -22,50 +23,55 @@ pub enum ConfigScope {
 impl Metadata {
     /// Updates the cached config with a linearizable read, and returns it. Where possible, only the
     /// changes since the cached version are transferred.
-    pub async fn refresh_config(&self) -> Result<Arc<Config>, MetadataError> {
-        let cached_config: Arc<Config> = self.config();
-        if self.level() < CONFIG_ENTRIES_LEVEL {
-            match self.fetch_unpaged_config(&cached_config).await? {
-                ClusterResponse::Config(config) => {
-                    let latest_derived_cache = Arc::clone(&cached_config.latest_derived_cache);
-                    return Ok(self.cache_config(Config {
-                        latest_derived_cache,
-                        ..Arc::unwrap_or_clone(config)
-                    }));
+    #[inline(never)]
+    pub fn refresh_config(&self) -> BoxFuture<'_, Result<Arc<Config>, MetadataError>> {
+        Box::pin(async move {
+            let cached_config: Arc<Config> = self.config();
+            if self.level() < CONFIG_ENTRIES_LEVEL {
+                match self.fetch_unpaged_config(&cached_config).await? {
+                    ClusterResponse::Config(config) => {
+                        let latest_derived_cache = Arc::clone(&cached_config.latest_derived_cache);
+                        return Ok(self.cache_config(Config {
+                            latest_derived_cache,
+                            ..Arc::unwrap_or_clone(config)
+                        }));
+                    }
+                    ClusterResponse::ConfigUpToDate => return Ok(self.config()),
+                    ClusterResponse::ConfigIsPaged => {
+                        self.require_level(CONFIG_ENTRIES_LEVEL).await?
+                    }
+                    _ => return Err(invalid_response_error()),
                 }
-                ClusterResponse::ConfigUpToDate => return Ok(self.config()),
-                ClusterResponse::ConfigIsPaged => self.require_level(CONFIG_ENTRIES_LEVEL).await?,
-                _ => return Err(invalid_response_error()),
             }
-        }
-        if self.inner.config_scope == ConfigScope::RoutingOnly {
-            let batch = self
-                .fetch_config_batch(ClusterQuery::ConfigKeySlots)
+            if self.inner.config_scope == ConfigScope::RoutingOnly {
+                let batch = self
+                    .fetch_config_batch(ClusterQuery::ConfigKeySlots)
+                    .await?
+                    .ok_or_else(invalid_response_error)?;
+                return Ok(self.cache_config(Config::default().apply_batch(batch)));
+            }
+            if let Some(config) = self
+                .apply_newer_changes(Config::clone(&cached_config))
                 .await?
-                .ok_or_else(invalid_response_error)?;
-            return Ok(self.cache_config(Config::default().apply_batch(batch)));
-        }
-        if let Some(config) = self
-            .apply_newer_changes(Config::clone(&cached_config))
-            .await?
-        {
-            return Ok(self.cache_config(config));
-        }
-        // Let only one caller load the whole config. Callers that waited for the lock then need
-        // only the changes since that load.
-        let _load_guard = self.inner.config_load_lock.lock().await;
-        let cached_config: Arc<Config> = self.config();
-        let config = match self
-            .apply_newer_changes(Config::clone(&cached_config))
-            .await?
-        {
-            Some(config) => config,
-            None => Config {
-                latest_derived_cache: Arc::clone(&cached_config.latest_derived_cache),
-                ..self.load_config_pages().await?
-            },
-        };
-        Ok(self.cache_config(config))
+            {
+                return Ok(self.cache_config(config));
+            }
+            // Let only one caller load the whole config. Callers that waited for the lock then need
+            // only the changes since that load.
+            let _load_guard = self.inner.config_load_lock.lock().await;
+            let cached_config: Arc<Config> = self.config();
+            let config = match self
+                .apply_newer_changes(Config::clone(&cached_config))
+                .await?
+            {
+                Some(config) => config,
+                None => Config {
+                    latest_derived_cache: Arc::clone(&cached_config.latest_derived_cache),
+                    ..self.load_config_pages().await?
+                },
+            };
+            Ok(self.cache_config(config))
+        })
     }
 
     /// Caches `config` unless a newer one is cached, and returns the newest.

@@ -18,10 +18,11 @@
 
 use crate::api::IndexQuery;
 use crate::client::{Metadata, MetadataError, invalid_response_error};
-use crate::net::{Connection, ExportOptions, ExportRequest, ExportStarted, FrameKind, LinkError};
-use futures::future::join_all;
+use crate::net::{
+    Connection, ExportOptions, ExportRequest, ExportStarted, FrameKind, LinkError, postcard_encoder,
+};
+use futures::future::{BoxFuture, join_all};
 use std::collections::BTreeMap;
-use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 use tenfour_types::level::INCREMENTAL_BACKUPS_LEVEL;
@@ -96,50 +97,53 @@ impl Metadata {
         }
     }
 
-    async fn export_with_retry(
-        &self,
-        base_log_indexes: Option<&GroupLogIndexes>,
-    ) -> Result<Option<Vec<GroupExport>>, MetadataError> {
-        let deadline = Instant::now() + SNAPSHOT_TIMEOUT.scaled();
-        self.refresh_config().await?;
-        let mut prefers_leaders = false;
-        loop {
-            let failure_reason = match self
-                .try_freeze_all_groups(base_log_indexes, prefers_leaders)
-                .await
-            {
-                Ok(None) => return Ok(None),
-                Ok(Some(exports))
-                    if exports.iter().all(|export| {
-                        exports.first().is_some_and(|group_0_export| {
-                            group_0_export.last_fence_number == export.last_fence_number
-                        })
-                    }) =>
+    #[inline(never)]
+    fn export_with_retry<'a>(
+        &'a self,
+        base_log_indexes: Option<&'a GroupLogIndexes>,
+    ) -> BoxFuture<'a, Result<Option<Vec<GroupExport>>, MetadataError>> {
+        Box::pin(async move {
+            let deadline = Instant::now() + SNAPSHOT_TIMEOUT.scaled();
+            self.refresh_config().await?;
+            let mut prefers_leaders = false;
+            loop {
+                let failure_reason = match self
+                    .try_freeze_all_groups(base_log_indexes, prefers_leaders)
+                    .await
                 {
-                    // Check that every group was exported. A group split may have created a group
-                    // that this client did not know about when it took the snapshot.
-                    self.refresh_config().await?;
-                    let exported_groups = exports.iter().skip(1).map(|export| export.group);
-                    if exported_groups.eq(self.index_groups()) {
-                        return Ok(Some(exports));
+                    Ok(None) => return Ok(None),
+                    Ok(Some(exports))
+                        if exports.iter().all(|export| {
+                            exports.first().is_some_and(|group_0_export| {
+                                group_0_export.last_fence_number == export.last_fence_number
+                            })
+                        }) =>
+                    {
+                        // Check that every group was exported. A group split may have created a group
+                        // that this client did not know about when it took the snapshot.
+                        self.refresh_config().await?;
+                        let exported_groups = exports.iter().skip(1).map(|export| export.group);
+                        if exported_groups.eq(self.index_groups()) {
+                            return Ok(Some(exports));
+                        }
+                        "a metadata group was split while the snapshot was being taken".to_owned()
                     }
-                    "a metadata group was split while the snapshot was being taken".to_owned()
+                    Ok(Some(_)) => {
+                        // A follower learns that a fence is committed only with the next entry or
+                        // heartbeat. While fences keep coming, it is always one behind.
+                        prefers_leaders = true;
+                        "the cluster configuration changed while the metadata snapshot was being taken"
+                            .to_owned()
+                    }
+                    Err(error) if error.is_retryable() => error.to_string(),
+                    Err(error) => return Err(error),
+                };
+                if Instant::now() > deadline {
+                    return Err(MetadataError::Unavailable(failure_reason));
                 }
-                Ok(Some(_)) => {
-                    // A follower learns that a fence is committed only with the next entry or
-                    // heartbeat. While fences keep coming, it is always one behind.
-                    prefers_leaders = true;
-                    "the cluster configuration changed while the metadata snapshot was being taken"
-                        .to_owned()
-                }
-                Err(error) if error.is_retryable() => error.to_string(),
-                Err(error) => return Err(error),
-            };
-            if Instant::now() > deadline {
-                return Err(MetadataError::Unavailable(failure_reason));
+                tokio::time::sleep(SNAPSHOT_RETRY_INTERVAL.scaled()).await;
             }
-            tokio::time::sleep(SNAPSHOT_RETRY_INTERVAL.scaled()).await;
-        }
+        })
     }
 
     /// Freezes one group on its leader. Fails if this client does not know the leader's address.
@@ -236,24 +240,8 @@ impl Metadata {
                 .take(connections.len())
             {
                 match freeze_on_replica(connection, group, request).await {
-                    Ok((_, ExportStarted::CHANGE_LOG_INCOMPLETE)) => may_have_changes = false,
-                    Ok((
-                        connection,
-                        ExportStarted {
-                            export_id,
-                            applied_index,
-                            last_fence_number,
-                        },
-                    )) => {
-                        return Ok(Some(GroupExport {
-                            group,
-                            applied_index,
-                            base_log_index,
-                            last_fence_number,
-                            export_id,
-                            connection,
-                        }));
-                    }
+                    Ok(None) => may_have_changes = false,
+                    Ok(export) => return Ok(export),
                     Err(error) => failure_reason = error.to_string(),
                 }
             }
@@ -274,23 +262,7 @@ async fn freeze_on_leader(
     let mut failure_reason = "no metadata replica responded".to_owned();
     for connection in connections {
         match freeze_on_replica(connection, group, ExportRequest::Begin).await {
-            Ok((
-                connection,
-                ExportStarted {
-                    export_id,
-                    applied_index,
-                    last_fence_number,
-                },
-            )) => {
-                return Ok(GroupExport {
-                    group,
-                    applied_index,
-                    base_log_index: None,
-                    last_fence_number,
-                    export_id,
-                    connection,
-                });
-            }
+            Ok(export) => return export.ok_or_else(invalid_response_error),
             Err(error) => failure_reason = error.to_string(),
         }
     }
@@ -315,18 +287,34 @@ enum FreezeError {
     Busy,
 }
 
-/// Asks one replica to freeze a group.
+/// Asks one replica to freeze a group. Returns `None` if it lacks the requested changes.
 async fn freeze_on_replica(
     connection_result: &Result<Arc<Connection>, LinkError>,
     group: MetaGroupId,
     request: ExportRequest,
-) -> Result<(Arc<Connection>, ExportStarted), FreezeError> {
+) -> Result<Option<GroupExport>, FreezeError> {
     let connection = connection_result.clone()?;
     let response = send_request(&connection, group, request).await?;
     match response.kind {
         FrameKind::Success => {
-            let export_started = response.decode().ok_or_else(invalid_response_error)?;
-            Ok((connection, export_started))
+            let started: ExportStarted = response.decode().ok_or_else(invalid_response_error)?;
+            let base_log_index = match request {
+                ExportRequest::BeginWithOptions(_)
+                    if started == ExportStarted::CHANGE_LOG_INCOMPLETE =>
+                {
+                    return Ok(None);
+                }
+                ExportRequest::BeginWithOptions(options) => options.since_log_index,
+                _ => None,
+            };
+            Ok(Some(GroupExport {
+                group,
+                applied_index: started.applied_index,
+                base_log_index,
+                last_fence_number: started.last_fence_number,
+                export_id: started.export_id,
+                connection,
+            }))
         }
         FrameKind::NotLeader => Err(FreezeError::NotLeader(group)),
         _ => Err(response
@@ -367,16 +355,8 @@ impl Drop for GroupExport {
         let _ = self.connection.request(
             FrameKind::Export,
             self.group.0,
-            encode_request(ExportRequest::Cancel(self.export_id)),
+            postcard_encoder(&ExportRequest::Cancel(self.export_id)),
         );
-    }
-}
-
-fn encode_request(request: ExportRequest) -> impl FnOnce(&mut Vec<u8>) -> std::io::Result<()> {
-    move |out| {
-        postcard::to_io(&request, out)
-            .map(drop)
-            .map_err(|_| ErrorKind::InvalidInput.into())
     }
 }
 
@@ -390,7 +370,7 @@ async fn send_request(
             RESPONSE_TIMEOUT.scaled(),
             FrameKind::Export,
             group.0,
-            encode_request(request),
+            postcard_encoder(&request),
         )
         .await
 }

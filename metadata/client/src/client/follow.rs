@@ -11,7 +11,7 @@
 
 use crate::api::{ClusterQuery, ClusterResponse};
 use crate::client::{ClientInner, Metadata, MetadataError, invalid_response_error};
-use crate::net::FrameKind;
+use crate::net::{FrameKind, postcard_encoder};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use tenfour_placement::{ClusterMap, MapDelta};
@@ -170,11 +170,7 @@ async fn long_poll(
     link: &crate::net::Link,
     cached_versions: (Epoch, ConfigVersion),
 ) -> Option<(Epoch, ConfigVersion)> {
-    let encode_request = |out: &mut Vec<u8>| {
-        postcard::to_io(&cached_versions, out)
-            .map(drop)
-            .map_err(|_| std::io::ErrorKind::InvalidInput.into())
-    };
+    let encode_request = postcard_encoder(&cached_versions);
     let response = link
         .get_or_connect()
         .await

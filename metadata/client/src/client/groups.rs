@@ -25,7 +25,7 @@ use crate::api::{
 };
 use crate::client::{Metadata, MetadataError, invalid_response_error};
 use crate::net::FrameKind;
-use futures::future::try_join_all;
+use futures::future::{BoxFuture, try_join_all};
 use std::time::Duration;
 use tenfour_types::level::{INDEX_COMMAND_COUNTS, INDEX_QUERY_COUNTS, Level, REMOTE_STORES_LEVEL};
 use tenfour_types::{BucketId, MetaGroupId, ObjectKey, StripeId, key_slot};
@@ -167,44 +167,47 @@ impl Metadata {
     /// Commits a command to one of groups 1..n. Resends the command to the current leader, with the
     /// same command id, until it gets a reply or times out. If a split has moved the command's key,
     /// redirects the command to the new group.
-    pub async fn commit(
+    #[inline(never)]
+    pub fn commit(
         &self,
         group: MetaGroupId,
         envelope: Envelope<IndexCommand>,
-    ) -> Result<IndexReply, MetadataError> {
-        self.require_level(required_level_for_command(&envelope.command))
-            .await?;
-        let router = &self.inner.router;
-        if matches!(
-            envelope.command,
-            IndexCommand::ClearOverrides { .. } | IndexCommand::SpreadShards { .. }
-        ) {
-            let mut first_reply = None;
-            for related_group in self.group_with_descendants(group) {
-                let reply: IndexReply = router
-                    .send_command(FrameKind::Commit, related_group, &envelope)
-                    .await?;
-                first_reply.get_or_insert(reply);
-            }
-            return first_reply.ok_or_else(invalid_response_error);
-        }
-        let mut current_group = group;
-        let deadline = Instant::now() + router.timeout();
-        loop {
-            let reply: IndexReply = router
-                .send_command(FrameKind::Commit, current_group, &envelope)
+    ) -> BoxFuture<'_, Result<IndexReply, MetadataError>> {
+        Box::pin(async move {
+            self.require_level(required_level_for_command(&envelope.command))
                 .await?;
-            if reply != Err(IndexRejection::KeyMoved) {
-                return Ok(reply);
+            let router = &self.inner.router;
+            if matches!(
+                envelope.command,
+                IndexCommand::ClearOverrides { .. } | IndexCommand::SpreadShards { .. }
+            ) {
+                let mut first_reply = None;
+                for related_group in self.group_with_descendants(group) {
+                    let reply: IndexReply = router
+                        .send_command(FrameKind::Commit, related_group, &envelope)
+                        .await?;
+                    first_reply.get_or_insert(reply);
+                }
+                return first_reply.ok_or_else(invalid_response_error);
             }
-            // The key has moved, so the old group has not applied the command, and never will.
-            let config = self.refresh_config().await?;
-            match command_key(&envelope.command).and_then(|key| group_for_key(&config, key)) {
-                Some(new_group) if new_group != current_group => current_group = new_group,
-                _ if Instant::now() >= deadline => return Err(MetadataError::GroupSplit),
-                _ => tokio::time::sleep(SPLIT_RETRY_INTERVAL).await,
+            let mut current_group = group;
+            let deadline = Instant::now() + router.timeout();
+            loop {
+                let reply: IndexReply = router
+                    .send_command(FrameKind::Commit, current_group, &envelope)
+                    .await?;
+                if reply != Err(IndexRejection::KeyMoved) {
+                    return Ok(reply);
+                }
+                // The key has moved, so the old group has not applied the command, and never will.
+                let config = self.refresh_config().await?;
+                match command_key(&envelope.command).and_then(|key| group_for_key(&config, key)) {
+                    Some(new_group) if new_group != current_group => current_group = new_group,
+                    _ if Instant::now() >= deadline => return Err(MetadataError::GroupSplit),
+                    _ => tokio::time::sleep(SPLIT_RETRY_INTERVAL).await,
+                }
             }
-        }
+        })
     }
 
     /// Returns the group that currently owns the query's key, or `group` if the query has no key.
@@ -226,18 +229,21 @@ impl Metadata {
     }
 
     /// Like `query`, but also returns the group that responded.
-    pub(super) async fn query_returning_group(
+    #[inline(never)]
+    pub(super) fn query_returning_group(
         &self,
         group: MetaGroupId,
         query: IndexQuery,
-    ) -> Result<(MetaGroupId, VersionedIndexResponse), MetadataError> {
-        self.require_level(required_level_for_query(&query)).await?;
-        match &query {
-            IndexQuery::StripeStates { stripes } if !stripes.is_empty() => {
-                Ok((group, self.query_stripe_states(group, stripes).await?))
+    ) -> BoxFuture<'_, Result<(MetaGroupId, VersionedIndexResponse), MetadataError>> {
+        Box::pin(async move {
+            self.require_level(required_level_for_query(&query)).await?;
+            match &query {
+                IndexQuery::StripeStates { stripes } if !stripes.is_empty() => {
+                    Ok((group, self.query_stripe_states(group, stripes).await?))
+                }
+                _ => self.query_following_splits(group, &query).await,
             }
-            _ => self.query_following_splits(group, &query).await,
-        }
+        })
     }
 
     async fn query_following_splits(

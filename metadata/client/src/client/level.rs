@@ -7,6 +7,7 @@
 use crate::api::queries::{self, Query as _};
 use crate::api::{ClusterCommand, ClusterQuery, LevelStatus};
 use crate::client::{Metadata, MetadataError, invalid_response_error};
+use futures::future::BoxFuture;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tenfour_types::{CommandId, LeaseId, Level, Scaled};
@@ -23,23 +24,27 @@ impl Metadata {
 
     /// Fetches the cluster's feature level, and updates the cached level. The result also lists the
     /// processes that prevent raising the level.
-    pub async fn refresh_level(&self) -> Result<LevelStatus, MetadataError> {
-        let response = self
-            .cluster_query_without_level_check(ClusterQuery::Level)
-            .await?;
-        let mut status = queries::Level::extract(response).ok_or_else(invalid_response_error)?;
-        self.inner
-            .feature_level
-            .fetch_max(status.level.0, Ordering::Relaxed);
-        let local_max_level = Level::process_max();
-        if status.max_supported < local_max_level {
-            status.lagging_processes.push(format!(
-                "the metadata leader supports only feature level {}",
-                status.max_supported
-            ));
-            status.max_supported = local_max_level;
-        }
-        Ok(status)
+    #[inline(never)]
+    pub fn refresh_level(&self) -> BoxFuture<'_, Result<LevelStatus, MetadataError>> {
+        Box::pin(async move {
+            let response = self
+                .cluster_query_without_level_check(ClusterQuery::Level)
+                .await?;
+            let mut status =
+                queries::Level::extract(response).ok_or_else(invalid_response_error)?;
+            self.inner
+                .feature_level
+                .fetch_max(status.level.0, Ordering::Relaxed);
+            let local_max_level = Level::process_max();
+            if status.max_supported < local_max_level {
+                status.lagging_processes.push(format!(
+                    "the metadata leader supports only feature level {}",
+                    status.max_supported
+                ));
+                status.max_supported = local_max_level;
+            }
+            Ok(status)
+        })
     }
 
     /// Raises the cluster to the highest feature level that the metadata leader supports. Fails if

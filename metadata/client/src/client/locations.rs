@@ -6,6 +6,7 @@ use crate::api::cluster::GroupLocations;
 use crate::api::queries;
 use crate::client::{Metadata, MetadataError};
 use crate::net::{ConfirmedMembers, FrameKind, MembersRequest};
+use futures::future::BoxFuture;
 use std::time::{Duration, Instant};
 use tenfour_types::level::MOVABLE_METADATA_GROUPS_LEVEL;
 use tenfour_types::{HostPort, MetaGroupId, Scaled};
@@ -148,13 +149,16 @@ impl Metadata {
 
     /// Returns a group's members, as confirmed by its leader, or `None` while a membership change
     /// is in progress.
-    pub async fn confirmed_members(
+    #[inline(never)]
+    pub fn confirmed_members(
         &self,
         group: MetaGroupId,
-    ) -> Result<Option<ConfirmedMembers>, MetadataError> {
-        self.inner
-            .router
-            .send_query(FrameKind::ConfirmMembers, group, &())
-            .await
+    ) -> BoxFuture<'_, Result<Option<ConfirmedMembers>, MetadataError>> {
+        Box::pin(async move {
+            self.inner
+                .router
+                .send_query(FrameKind::ConfirmMembers, group, &())
+                .await
+        })
     }
 }

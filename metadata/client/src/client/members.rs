@@ -4,8 +4,10 @@
 //! reconnects on demand.
 
 use crate::client::{GroupStatus, Metadata, MetadataError, MetadataStatus, ReplicaStatus};
-use crate::net::{Frame, FrameKind, Link, LinkError, METRICS_REQUEST_BODY, MembersRequest};
-use futures::future::join_all;
+use crate::net::{
+    Frame, FrameKind, Link, LinkError, METRICS_REQUEST_BODY, MembersRequest, postcard_encoder,
+};
+use futures::future::{BoxFuture, join_all};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
@@ -38,70 +40,73 @@ pub struct FlushWait {
 impl Metadata {
     /// Fetches the status of all known replicas concurrently. If a voter lags behind its leader's
     /// applied index, waits up to a second for it to catch up.
-    pub async fn status(&self) -> Result<MetadataStatus, MetadataError> {
-        let deadline = Instant::now() + STATUS_TIMEOUT.scaled();
-        let initial_links = self.inner.router.links();
-        let fetch_status =
-            async |link: &Link| (link.address().clone(), fetch_replica_status(link).await);
-        let fetch_status_and_discover = async |link: &Link| {
-            futures::join!(fetch_status(link), self.discover_replicas_from(link)).0
-        };
-        let mut responses = join_all(
-            initial_links
-                .iter()
-                .map(|link| fetch_status_and_discover(link)),
-        )
-        .await;
-        let links = self.inner.router.links();
-        // Also query the replicas that were just discovered.
-        let discovered_links = links.iter().filter(|link| {
-            !initial_links
-                .iter()
-                .any(|initial_link| Arc::ptr_eq(initial_link, link))
-        });
-        responses.extend(join_all(discovered_links.map(|link| fetch_status(link))).await);
-        let mut status = MetadataStatus {
-            replicas: Vec::new(),
-            unreachable_addresses: Vec::new(),
-        };
-        for (address, response) in responses {
-            match response {
-                Some(replica_status) => status.replicas.push((address, replica_status)),
-                None => status.unreachable_addresses.push(address),
+    #[inline(never)]
+    pub fn status(&self) -> BoxFuture<'_, Result<MetadataStatus, MetadataError>> {
+        Box::pin(async move {
+            let deadline = Instant::now() + STATUS_TIMEOUT.scaled();
+            let initial_links = self.inner.router.links();
+            let fetch_status =
+                async |link: &Link| (link.address().clone(), fetch_replica_status(link).await);
+            let fetch_status_and_discover = async |link: &Link| {
+                futures::join!(fetch_status(link), self.discover_replicas_from(link)).0
+            };
+            let mut responses = join_all(
+                initial_links
+                    .iter()
+                    .map(|link| fetch_status_and_discover(link)),
+            )
+            .await;
+            let links = self.inner.router.links();
+            // Also query the replicas that were just discovered.
+            let discovered_links = links.iter().filter(|link| {
+                !initial_links
+                    .iter()
+                    .any(|initial_link| Arc::ptr_eq(initial_link, link))
+            });
+            responses.extend(join_all(discovered_links.map(|link| fetch_status(link))).await);
+            let mut status = MetadataStatus {
+                replicas: Vec::new(),
+                unreachable_addresses: Vec::new(),
+            };
+            for (address, response) in responses {
+                match response {
+                    Some(replica_status) => status.replicas.push((address, replica_status)),
+                    None => status.unreachable_addresses.push(address),
+                }
             }
-        }
-        // Ignore configured addresses that no longer belong to a member.
-        let member_addresses = self.inner.replica_set_sender.borrow().addresses.clone();
-        status.unreachable_addresses.retain(|address| {
-            member_addresses.is_empty()
-                || member_addresses
-                    .values()
-                    .any(|member_address| member_address == address)
-        });
-        status
-            .replicas
-            .sort_by_key(|(_, replica_status)| replica_status.replica_id);
-        if status.replicas.is_empty() {
-            return Err(MetadataError::Unavailable(
-                "no metadata replica responded".to_owned(),
-            ));
-        }
-        let catch_up_targets = status.applied_index_and_voters_by_group();
-        let catch_up_futures =
+            // Ignore configured addresses that no longer belong to a member.
+            let member_addresses = self.inner.replica_set_sender.borrow().addresses.clone();
+            status.unreachable_addresses.retain(|address| {
+                member_addresses.is_empty()
+                    || member_addresses
+                        .values()
+                        .any(|member_address| member_address == address)
+            });
             status
                 .replicas
-                .iter_mut()
-                .filter_map(|(address, replica_status)| {
-                    let link = links.iter().find(|link| *link.address() == *address)?;
-                    Some(wait_for_catch_up(
-                        link,
-                        replica_status,
-                        &catch_up_targets,
-                        deadline,
-                    ))
-                });
-        join_all(catch_up_futures.collect::<Vec<_>>()).await;
-        Ok(status)
+                .sort_by_key(|(_, replica_status)| replica_status.replica_id);
+            if status.replicas.is_empty() {
+                return Err(MetadataError::Unavailable(
+                    "no metadata replica responded".to_owned(),
+                ));
+            }
+            let catch_up_targets = status.applied_index_and_voters_by_group();
+            let catch_up_futures =
+                status
+                    .replicas
+                    .iter_mut()
+                    .filter_map(|(address, replica_status)| {
+                        let link = links.iter().find(|link| *link.address() == *address)?;
+                        Some(wait_for_catch_up(
+                            link,
+                            replica_status,
+                            &catch_up_targets,
+                            deadline,
+                        ))
+                    });
+            join_all(catch_up_futures.collect::<Vec<_>>()).await;
+            Ok(status)
+        })
     }
 
     /// Returns how long full memtables have been waiting to be flushed, on each replica that
@@ -305,22 +310,25 @@ impl Metadata {
         Ok(next_group())
     }
 
-    pub(super) async fn change_members(
-        &self,
+    #[inline(never)]
+    pub(super) fn change_members<'a>(
+        &'a self,
         group: MetaGroupId,
-        request: &MembersRequest,
-    ) -> Result<(), MetadataError> {
-        let timeout_error = MetadataError::OutcomeUnknown;
-        self.inner
-            .router
-            .send_to_leader(
-                FrameKind::Members,
-                group,
-                request,
-                CATCH_UP_TIMEOUT.scaled(),
-                timeout_error,
-            )
-            .await
+        request: &'a MembersRequest,
+    ) -> BoxFuture<'a, Result<(), MetadataError>> {
+        Box::pin(async move {
+            let timeout_error = MetadataError::OutcomeUnknown;
+            self.inner
+                .router
+                .send_to_leader(
+                    FrameKind::Members,
+                    group,
+                    request,
+                    CATCH_UP_TIMEOUT.scaled(),
+                    timeout_error,
+                )
+                .await
+        })
     }
 }
 
@@ -402,11 +410,7 @@ async fn query_replica_undecoded(
     request: &impl Serialize,
     timeout: Duration,
 ) -> Option<Frame> {
-    let encode_request = |out: &mut Vec<u8>| {
-        postcard::to_io(request, out)
-            .map(drop)
-            .map_err(|_| std::io::ErrorKind::InvalidInput.into())
-    };
+    let encode_request = postcard_encoder(request);
     let response_future = async {
         link.get_or_connect()
             .await

@@ -7,6 +7,9 @@
 //!
 //! A command whose outcome is unknown at the deadline is reported as
 //! [`MetadataError::OutcomeUnknown`], never as failed.
+//!
+//! The body of an `async fn` is compiled again in each crate that polls it. The methods that reach
+//! the retry loop and the codecs therefore return boxed futures, and are never inlined.
 
 mod cache;
 mod config;
@@ -173,6 +176,7 @@ impl Metadata {
 
     /// Like [`Metadata::connect`], but loads and refreshes only the part of the config that
     /// `config_scope` selects.
+    #[inline(never)]
     pub fn connect_with_scope(
         options: MetadataClientOptions,
         config_scope: ConfigScope,
@@ -239,16 +243,19 @@ impl Metadata {
     }
 
     /// Updates the cached cluster map with a linearizable read, and returns it.
-    pub async fn refresh_map(&self) -> Result<Arc<ClusterMap>, MetadataError> {
-        let Some(map) = self.fetch_newer_map().await? else {
-            return Ok(self.map());
-        };
-        replace_if_newer(&self.inner.map, map, |map| map.epoch);
-        let map = self.map();
-        self.inner.epoch_sender.send_if_modified(|current_epoch| {
-            std::mem::replace(current_epoch, map.epoch.max(*current_epoch)) < map.epoch
-        });
-        Ok(map)
+    #[inline(never)]
+    pub fn refresh_map(&self) -> BoxFuture<'_, Result<Arc<ClusterMap>, MetadataError>> {
+        Box::pin(async move {
+            let Some(map) = self.fetch_newer_map().await? else {
+                return Ok(self.map());
+            };
+            replace_if_newer(&self.inner.map, map, |map| map.epoch);
+            let map = self.map();
+            self.inner.epoch_sender.send_if_modified(|current_epoch| {
+                std::mem::replace(current_epoch, map.epoch.max(*current_epoch)) < map.epoch
+            });
+            Ok(map)
+        })
     }
 
     /// Returns a receiver that is notified whenever the cached config may have changed.
@@ -300,19 +307,22 @@ impl Metadata {
 
     /// Sends a command to group 0. If `command_id` is set, the command is applied at most once,
     /// however often it is sent.
-    pub async fn cluster_command_with_id(
+    #[inline(never)]
+    pub fn cluster_command_with_id(
         &self,
         command_id: Option<CommandId>,
         command: ClusterCommand,
-    ) -> Result<ClusterReply, MetadataError> {
-        let envelope = ClusterEnvelope {
-            id: command_id,
-            command,
-        };
-        self.inner
-            .router
-            .send_command(FrameKind::ClusterCommand, MetaGroupId(0), &envelope)
-            .await
+    ) -> BoxFuture<'_, Result<ClusterReply, MetadataError>> {
+        Box::pin(async move {
+            let envelope = ClusterEnvelope {
+                id: command_id,
+                command,
+            };
+            self.inner
+                .router
+                .send_command(FrameKind::ClusterCommand, MetaGroupId(0), &envelope)
+                .await
+        })
     }
 
     /// Runs a linearizable query on group 0.
@@ -327,44 +337,54 @@ impl Metadata {
         Q::extract(response).ok_or_else(invalid_response_error)
     }
 
-    async fn cluster_query_without_level_check(
+    #[inline(never)]
+    fn cluster_query_without_level_check(
         &self,
         query: ClusterQuery,
-    ) -> Result<ClusterResponse, MetadataError> {
-        self.inner
-            .router
-            .send_query(FrameKind::ClusterQuery, MetaGroupId(0), &query)
-            .await
+    ) -> BoxFuture<'_, Result<ClusterResponse, MetadataError>> {
+        Box::pin(async move {
+            self.inner
+                .router
+                .send_query(FrameKind::ClusterQuery, MetaGroupId(0), &query)
+                .await
+        })
     }
 
     /// Sends a storage node's heartbeat. The timeout is short, since the next heartbeat follows
     /// soon anyway.
-    pub async fn send_heartbeat(
+    #[inline(never)]
+    pub fn send_heartbeat(
         &self,
         heartbeat: Heartbeat,
-    ) -> Result<HeartbeatResponse, MetadataError> {
-        let timeout_error = MetadataError::Unavailable(
-            "timed out waiting for the response to a heartbeat".to_owned(),
-        );
-        let timeout = self.inner.router.timeout().min(HEARTBEAT_TIMEOUT.scaled());
-        self.inner
-            .router
-            .send_to_leader(
-                FrameKind::Heartbeat,
-                MetaGroupId(0),
-                &heartbeat,
-                timeout,
-                timeout_error,
-            )
-            .await
+    ) -> BoxFuture<'_, Result<HeartbeatResponse, MetadataError>> {
+        Box::pin(async move {
+            let timeout_error = MetadataError::Unavailable(
+                "timed out waiting for the response to a heartbeat".to_owned(),
+            );
+            let timeout = self.inner.router.timeout().min(HEARTBEAT_TIMEOUT.scaled());
+            self.inner
+                .router
+                .send_to_leader(
+                    FrameKind::Heartbeat,
+                    MetaGroupId(0),
+                    &heartbeat,
+                    timeout,
+                    timeout_error,
+                )
+                .await
+        })
     }
 
     /// Acquires a lease, which is a gateway's session with the metadata service.
     ///
     /// `holder_name` is the gateway's name, which must be unique and stable across restarts. Any
     /// earlier leases held under that name are ended, unless the name is empty.
-    pub async fn acquire_lease(&self, holder_name: &str) -> Result<Lease, MetadataError> {
-        Lease::acquire(self, holder_name).await
+    #[inline(never)]
+    pub fn acquire_lease<'a>(
+        &'a self,
+        holder_name: &'a str,
+    ) -> BoxFuture<'a, Result<Lease, MetadataError>> {
+        Box::pin(async move { Lease::acquire(self, holder_name).await })
     }
 }
 

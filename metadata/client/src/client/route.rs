@@ -13,7 +13,7 @@
 use crate::client::{MetadataClientOptions, MetadataError};
 use crate::net::{
     Connection, ExpectedPeer, Frame, FrameKind, Hello, Link, LinkError, LocalIdentity, Role,
-    attempt_timeout,
+    attempt_timeout, postcard_encoder,
 };
 use parking_lot::RwLock;
 use serde::Serialize;
@@ -38,6 +38,8 @@ const CONNECTED_ADDRESSES_MAX: usize = 128;
 /// Leaders are cached only for groups whose id is below this number.
 const CACHED_LEADERS_MAX: usize = 128;
 const NOT_RELAYED: usize = usize::MAX;
+
+type RequestEncoder<'a> = dyn Fn(&mut Vec<u8>) -> std::io::Result<()> + Sync + 'a;
 
 pub(super) struct Router {
     identity: LocalIdentity,
@@ -103,7 +105,7 @@ impl Router {
         &self,
         kind: FrameKind,
         group: MetaGroupId,
-        request: &impl Serialize,
+        request: &(impl Serialize + Sync),
     ) -> Result<T, MetadataError> {
         self.send_to_leader(
             kind,
@@ -120,7 +122,7 @@ impl Router {
         &self,
         kind: FrameKind,
         group: MetaGroupId,
-        request: &impl Serialize,
+        request: &(impl Serialize + Sync),
     ) -> Result<T, MetadataError> {
         let timeout_error = MetadataError::Unavailable(
             "timed out waiting for a response from a metadata replica".to_owned(),
@@ -139,10 +141,32 @@ impl Router {
         &self,
         kind: FrameKind,
         group: MetaGroupId,
-        request: &impl Serialize,
+        request: &(impl Serialize + Sync),
         timeout: Duration,
         timeout_error: MetadataError,
     ) -> Result<T, MetadataError> {
+        let is_command = timeout_error == MetadataError::OutcomeUnknown;
+        let request = postcard_encoder(request);
+        let response = self
+            .retry_until_response(kind, group, &request, timeout, timeout_error)
+            .await?;
+        // A command that got a reply was applied. If the reply cannot be decoded, report an unknown
+        // outcome, not a failure.
+        match response.decode_extensible() {
+            Some(response) => Ok(response),
+            None if is_command => Err(MetadataError::OutcomeUnknown),
+            None => Err(super::invalid_response_error()),
+        }
+    }
+
+    async fn retry_until_response(
+        &self,
+        kind: FrameKind,
+        group: MetaGroupId,
+        request: &RequestEncoder<'_>,
+        timeout: Duration,
+        timeout_error: MetadataError,
+    ) -> Result<Frame, MetadataError> {
         let deadline = Instant::now() + timeout;
         let mut may_have_been_received = false;
         let mut backoff = Backoff::new(BACKOFF_RANGE.0, BACKOFF_RANGE.1);
@@ -194,13 +218,7 @@ impl Router {
                     {
                         cached_position.store(new_position, Ordering::Relaxed);
                     }
-                    // A command that got a reply was applied. If the reply cannot be decoded,
-                    // report an unknown outcome, not a failure.
-                    return frame.decode_extensible().ok_or(if is_command {
-                        timeout_error
-                    } else {
-                        super::invalid_response_error()
-                    });
+                    return Ok(frame);
                 }
                 // Even if this attempt was rejected, an earlier attempt whose response was lost may
                 // have been applied.
@@ -272,7 +290,7 @@ impl Router {
         link: &Link,
         kind: FrameKind,
         group: MetaGroupId,
-        request: &impl Serialize,
+        request: &RequestEncoder<'_>,
         remaining_time: Duration,
         should_relay: bool,
     ) -> Result<AttemptOutcome, MetadataError> {
@@ -298,9 +316,7 @@ impl Router {
         let frame_kind = if is_relayed { FrameKind::Relay } else { kind };
         let encode_request = |out: &mut Vec<u8>| {
             out.extend(is_relayed.then_some(kind as u8));
-            postcard::to_io(request, out)
-                .map(drop)
-                .map_err(|_| std::io::ErrorKind::InvalidInput.into())
+            request(out)
         };
         let frame = match connection
             .request_with_timeout(attempt_timeout, frame_kind, group.0, encode_request)

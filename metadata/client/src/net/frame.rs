@@ -276,7 +276,8 @@ impl Frame {
     }
 }
 
-fn postcard_encoder<T: Serialize>(value: &T) -> impl FnOnce(&mut Vec<u8>) -> io::Result<()> {
+/// Returns a function that appends the encoding of `value` to a frame.
+pub fn postcard_encoder<T: Serialize>(value: &T) -> impl Fn(&mut Vec<u8>) -> io::Result<()> {
     move |out| {
         postcard::to_io(value, out)
             .map(drop)

@@ -10,6 +10,7 @@
 use crate::net::{
     ATTEMPT_TIMEOUT, ConnectionKeys, Frame, FrameKind, FrameReader, Hello, Outbox, Role,
 };
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::io;
@@ -251,15 +252,18 @@ impl Link {
 
     /// Opens a new connection that is not shared with other callers, so their abandoned requests
     /// cannot cause it to be closed. The connection closes when it is dropped.
-    pub async fn open_dedicated_connection(&self) -> Result<Arc<Connection>, LinkError> {
-        tokio::time::timeout(CONNECT_TIMEOUT.scaled(), self.connect_and_handshake())
-            .await
-            .unwrap_or_else(|_| {
-                Err(LinkError::Unreachable(
-                    self.address.clone(),
-                    "timed out".to_owned(),
-                ))
-            })
+    #[inline(never)]
+    pub fn open_dedicated_connection(&self) -> BoxFuture<'_, Result<Arc<Connection>, LinkError>> {
+        Box::pin(async move {
+            tokio::time::timeout(CONNECT_TIMEOUT.scaled(), self.connect_and_handshake())
+                .await
+                .unwrap_or_else(|_| {
+                    Err(LinkError::Unreachable(
+                        self.address.clone(),
+                        "timed out".to_owned(),
+                    ))
+                })
+        })
     }
 
     async fn connect_and_handshake(&self) -> Result<Arc<Connection>, LinkError> {

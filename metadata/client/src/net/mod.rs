@@ -22,7 +22,7 @@ mod outbox;
 mod requests;
 mod token;
 
-pub use frame::{Frame, FrameKind, FrameReader};
+pub use frame::{Frame, FrameKind, FrameReader, postcard_encoder};
 pub use hello::{Hello, HelloError, Role};
 pub use keys::{ConnectionKeys, EncryptionSetupError};
 pub use link::{Connection, ExpectedPeer, Link, LinkError, LocalIdentity};

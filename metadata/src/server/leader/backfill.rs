@@ -9,7 +9,6 @@ use crate::raft::RaftGroup;
 use crate::server::ReplicaCore;
 use crate::state::{is_stripe_index_complete, is_usage_backfill_complete};
 use crate::table::{Table, TableError};
-use bytes::Bytes;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::api::{Envelope, IndexCommand};
@@ -101,12 +100,6 @@ impl BackfillKind {
 
     async fn commit_batch(self, group: &RaftGroup) -> bool {
         let envelope = Envelope::without_lease((self.make_command)(ROWS_PER_BATCH));
-        let Ok(envelope_bytes) = postcard::to_stdvec(&envelope) else {
-            return false;
-        };
-        group
-            .commit_and_wait(Bytes::from(envelope_bytes))
-            .await
-            .is_ok()
+        group.commit_and_wait(envelope.encode()).await.is_ok()
     }
 }

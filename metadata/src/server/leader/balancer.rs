@@ -16,12 +16,11 @@
 
 use crate::server::ReplicaCore;
 use crate::server::repair_rate::RepairRate;
-use bytes::Bytes;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_metadata_client::api::cluster::RebalanceRate;
 use tenfour_metadata_client::api::index::SlotMove;
-use tenfour_metadata_client::api::{ClusterCommand, ClusterEnvelope};
 use tenfour_placement::{ClusterMap, moves_beyond_limit, next_moves};
 use tenfour_types::{Level, Scaled};
 
@@ -75,13 +74,7 @@ pub(in crate::server) async fn run_balancer(core: Arc<ReplicaCore>) {
             inputs_with_no_moves = plan_inputs;
             continue;
         };
-        let Ok(envelope_bytes) = postcard::to_stdvec(&ClusterEnvelope { id: None, command }) else {
-            continue;
-        };
-        let _ = core
-            .cluster_group()
-            .commit_and_wait(Bytes::from(envelope_bytes))
-            .await;
+        core.try_commit(command).await;
     }
 }
 
@@ -129,6 +122,7 @@ fn plan_step(map: &ClusterMap, rate_limits: RebalanceRate) -> Option<ClusterComm
 mod tests {
     use super::*;
     use crate::raft_types::ENVELOPE_BYTES_MAX;
+    use tenfour_metadata_client::api::ClusterEnvelope;
     use tenfour_placement::{Disk, DiskState, Node, NodeState, PlacementGroup, Slot};
     use tenfour_types::{DiskId, Epoch, NodeId};
 
@@ -179,7 +173,7 @@ mod tests {
             },
         )
         .unwrap();
-        let envelope_bytes = postcard::to_stdvec(&ClusterEnvelope { id: None, command }).unwrap();
+        let envelope_bytes = ClusterEnvelope { id: None, command }.encode();
         assert!(
             (100_000..ENVELOPE_BYTES_MAX).contains(&envelope_bytes.len()),
             "{}",

@@ -2,7 +2,6 @@
 
 use crate::server::ReplicaCore;
 use crate::state::is_cache_trim_due;
-use bytes::Bytes;
 use futures::future::join_all;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -55,7 +54,7 @@ async fn trim_if_due(core: &ReplicaCore, group_id: MetaGroupId, bucket: BucketId
         return None;
     }
     let envelope = Envelope::without_lease(IndexCommand::TrimCache { bucket });
-    let commit = group.commit_and_wait(Bytes::from(postcard::to_stdvec(&envelope).ok()?));
+    let commit = group.commit_and_wait(envelope.encode());
     timeout(COMMIT_TIMEOUT.scaled(), commit)
         .await
         .ok()?

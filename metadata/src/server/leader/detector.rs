@@ -34,13 +34,12 @@
 
 use crate::server::ReplicaCore;
 use crate::server::cluster::{LastHeartbeat, LinkMonitor};
-use bytes::Bytes;
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, HashSet};
 use std::iter;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tenfour_metadata_client::api::{ClusterCommand, ClusterEnvelope};
+use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_placement::{ClusterMap, Disk, DiskState, Node, NodeState, PlacementGroup, Slot};
 use tenfour_types::limits::DATA_SHARDS;
 use tenfour_types::{DiskId, LeaseId, Level, NodeId, Scaled};
@@ -128,14 +127,7 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
                 ?command,
                 "the failure detector is proposing to change the state of a node, a disk or a gateway's lease"
             );
-            let Ok(envelope_bytes) = postcard::to_stdvec(&ClusterEnvelope { id: None, command })
-            else {
-                continue;
-            };
-            let _ = core
-                .cluster_group()
-                .commit_and_wait(Bytes::from(envelope_bytes))
-                .await;
+            core.try_commit(command).await;
         }
     }
 }

@@ -10,11 +10,10 @@
 
 use crate::server::ReplicaCore;
 use crate::state::pending_fences;
-use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
-use tenfour_metadata_client::api::{ClusterCommand, ClusterEnvelope, Envelope, IndexCommand};
-use tenfour_metadata_client::client::{Metadata, MetadataClientOptions};
+use tenfour_metadata_client::api::{ClusterCommand, Envelope, IndexCommand};
+use tenfour_metadata_client::client::Metadata;
 use tenfour_types::{CommandId, LeaseId, MetaGroupId};
 use tokio::task::JoinSet;
 
@@ -34,21 +33,8 @@ pub(in crate::server) fn spawn_fence_drivers(core: &Arc<ReplicaCore>, tasks: &mu
 
 /// Runs the fence driver for a group that was created after startup.
 pub(in crate::server) async fn drive_new_group(core: Arc<ReplicaCore>, group_id: MetaGroupId) {
-    let metadata = new_metadata_client(&core);
+    let metadata = core.new_client(FENCE_TIMEOUT);
     run_fence_driver(core, metadata, group_id).await;
-}
-
-fn new_metadata_client(core: &ReplicaCore) -> Metadata {
-    Metadata::unconnected(&MetadataClientOptions {
-        cluster: core.hello.cluster,
-        cluster_key: core.link_identity.cluster_key.clone(),
-        replica_addresses: core
-            .configured_replica_addresses
-            .values()
-            .cloned()
-            .collect(),
-        timeout: FENCE_TIMEOUT,
-    })
 }
 
 async fn run_fence_driver(core: Arc<ReplicaCore>, metadata: Metadata, group_id: MetaGroupId) {
@@ -109,18 +95,9 @@ async fn commit_pending_fences(
     let Some(last_fence_number) = last_committed_fence_number else {
         return false;
     };
-    let done_envelope = ClusterEnvelope {
-        id: None,
-        command: ClusterCommand::FenceDone {
-            group,
-            fence_number: last_fence_number,
-        },
+    let command = ClusterCommand::FenceDone {
+        group,
+        fence_number: last_fence_number,
     };
-    let Ok(envelope_bytes) = postcard::to_stdvec(&done_envelope) else {
-        return false;
-    };
-    core.cluster_group()
-        .commit_and_wait(Bytes::from(envelope_bytes))
-        .await
-        .is_ok()
+    core.try_commit(command).await
 }

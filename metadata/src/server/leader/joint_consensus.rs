@@ -202,13 +202,12 @@ mod tests {
             let command = ClusterCommand::RemoveUser {
                 access_key: "nobody".to_owned(),
             };
-            let envelope_bytes =
-                postcard::to_stdvec(&ClusterEnvelope { id: None, command }).unwrap();
+            let envelope_bytes = ClusterEnvelope { id: None, command }.encode();
             loop {
                 let outcome = removed_replica
                     .core
                     .cluster_group()
-                    .commit_and_wait(envelope_bytes.clone().into())
+                    .commit_and_wait(envelope_bytes.clone())
                     .await;
                 if let Err(RequestError::NotLeader(leader_id_and_address)) = outcome {
                     return leader_id_and_address.map(|(leader_id, _)| leader_id);

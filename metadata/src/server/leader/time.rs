@@ -26,12 +26,11 @@
 
 use crate::server::ReplicaCore;
 use crate::server::cluster::LastHeartbeat;
-use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_metadata_client::api::cluster::{BucketSettings, Config};
-use tenfour_metadata_client::api::{ClusterCommand, ClusterEnvelope};
 use tenfour_placement::{ClusterMap, NodeState};
 use tenfour_types::level::CLUSTER_COMMAND_COUNTS;
 use tenfour_types::{LogLimiter, NodeId, Scaled};
@@ -119,15 +118,7 @@ pub(in crate::server) async fn maintain_cluster_time(core: Arc<ReplicaCore>) {
         if view.overview.feature_level < CLUSTER_COMMAND_COUNTS.level_of(&command) {
             continue;
         }
-        let Ok(envelope_bytes) = postcard::to_stdvec(&ClusterEnvelope { id: None, command }) else {
-            continue;
-        };
-        if core
-            .cluster_group()
-            .commit_and_wait(Bytes::from(envelope_bytes))
-            .await
-            .is_ok()
-        {
+        if core.try_commit(command).await {
             tracker.record_commit(next_time_ms, now);
         }
     }

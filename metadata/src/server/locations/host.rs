@@ -18,7 +18,7 @@ use crate::server::cluster::ClusterView;
 use crate::server::splits::{GroupFactory, GroupFactoryError};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tenfour_metadata_client::client::{Metadata, MetadataClientOptions, MetadataError};
+use tenfour_metadata_client::client::{Metadata, MetadataError};
 use tenfour_types::{LogLimiter, MetaGroupId, Scaled};
 use tokio::task::JoinSet;
 
@@ -78,16 +78,7 @@ async fn start_incoming_groups(core: &ReplicaCore, factory: &GroupFactory) {
 
 /// Removes the groups that have moved away.
 async fn remove_departed_groups(core: &Arc<ReplicaCore>, factory: &Arc<GroupFactory>) {
-    let metadata = Metadata::unconnected(&MetadataClientOptions {
-        cluster: core.hello.cluster,
-        cluster_key: core.link_identity.cluster_key.clone(),
-        replica_addresses: core
-            .configured_replica_addresses
-            .values()
-            .cloned()
-            .collect(),
-        timeout: QUERY_TIMEOUT,
-    });
+    let metadata = core.new_client(QUERY_TIMEOUT);
     // Resume removals that a restart interrupted.
     let mut removal_tasks = JoinSet::new();
     for group_id in core.groups.groups_pending_cleanup() {

@@ -13,15 +13,12 @@ use super::plan::{self, MoveStep};
 use super::stalled::StalledMoves;
 use crate::server::ReplicaCore;
 use crate::server::cluster::ClusterView;
-use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_metadata_client::api::cluster::{GroupLocations, GroupMove};
-use tenfour_metadata_client::api::{ClusterCommand, ClusterEnvelope};
-use tenfour_metadata_client::client::{
-    GroupStatus, Metadata, MetadataClientOptions, MetadataError,
-};
+use tenfour_metadata_client::client::{GroupStatus, Metadata, MetadataError};
 use tenfour_types::{HostPort, LogLimiter, MetaGroupId, Scaled};
 
 const MOVER_POLL_INTERVAL: Duration = Duration::from_millis(300);
@@ -33,16 +30,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 const MOVE_COOLDOWN: Duration = Duration::from_secs(10);
 
 pub(in crate::server) async fn run_mover(core: Arc<ReplicaCore>) {
-    let metadata = Metadata::unconnected(&MetadataClientOptions {
-        cluster: core.hello.cluster,
-        cluster_key: core.link_identity.cluster_key.clone(),
-        replica_addresses: core
-            .configured_replica_addresses
-            .values()
-            .cloned()
-            .collect(),
-        timeout: QUERY_TIMEOUT,
-    });
+    let metadata = core.new_client(QUERY_TIMEOUT);
     let mut last_refresh_at = None;
     let mut idle_since = Instant::now();
     let mut log_limiter = LogLimiter::default();
@@ -107,7 +95,7 @@ async fn advance_move(
             %group, from = source_replica, to = destination_replica, %reason,
             "aborting the move of a metadata group: its next step has been rejected for ten minutes"
         );
-        commit_ignoring_errors(core, ClusterCommand::CancelGroupMove).await;
+        core.try_commit(ClusterCommand::CancelGroupMove).await;
     }
     result
 }
@@ -178,16 +166,11 @@ async fn execute_next_step(
                 voters = ?members.voters,
                 "finished the move of a metadata group"
             );
-            let voters = members.voters;
-            let membership_index = members.membership_index;
-            commit_ignoring_errors(
-                core,
-                ClusterCommand::GroupLocated {
-                    group,
-                    voters,
-                    membership_index,
-                },
-            )
+            core.try_commit(ClusterCommand::GroupLocated {
+                group,
+                voters: members.voters,
+                membership_index: members.membership_index,
+            })
             .await;
         }
     }
@@ -246,16 +229,11 @@ async fn update_recorded_locations(
             .get(&group)
             .is_none_or(|location| location.voter_ids != members.voters)
         {
-            let voters = members.voters;
-            let membership_index = members.membership_index;
-            commit_ignoring_errors(
-                core,
-                ClusterCommand::GroupLocated {
-                    group,
-                    voters,
-                    membership_index,
-                },
-            )
+            core.try_commit(ClusterCommand::GroupLocated {
+                group,
+                voters: members.voters,
+                membership_index: members.membership_index,
+            })
             .await;
         }
     }
@@ -307,26 +285,14 @@ async fn start_move_if_unbalanced(
     if let Some((group, source_replica, destination_replica)) =
         plan::next_move(&locations.groups, &eligible_replica_ids)
     {
-        commit_ignoring_errors(
-            core,
-            ClusterCommand::MoveGroup {
-                group,
-                source_replica,
-                destination_replica,
-            },
-        )
+        core.try_commit(ClusterCommand::MoveGroup {
+            group,
+            source_replica,
+            destination_replica,
+        })
         .await;
     }
     Ok(())
-}
-
-async fn commit_ignoring_errors(core: &ReplicaCore, command: ClusterCommand) {
-    if let Ok(envelope_bytes) = postcard::to_stdvec(&ClusterEnvelope { id: None, command }) {
-        let _ = core
-            .cluster_group()
-            .commit_and_wait(Bytes::from(envelope_bytes))
-            .await;
-    }
 }
 
 #[cfg(test)]
@@ -334,6 +300,7 @@ mod tests {
     use super::*;
     use crate::server::testing::{POLL_INTERVAL, TIMEOUT, free_address, start_test_replica};
     use std::collections::BTreeMap;
+    use tenfour_metadata_client::MetadataClientOptions;
     use tokio::time::{sleep, timeout};
 
     fn current_locations(core: &ReplicaCore) -> GroupLocations {
@@ -370,14 +337,11 @@ mod tests {
             }
             server_2.shutdown().await;
             let group_move = loop {
-                commit_ignoring_errors(
-                    core,
-                    ClusterCommand::MoveGroup {
-                        group,
-                        source_replica: 1,
-                        destination_replica: 2,
-                    },
-                )
+                core.try_commit(ClusterCommand::MoveGroup {
+                    group,
+                    source_replica: 1,
+                    destination_replica: 2,
+                })
                 .await;
                 match current_locations(core).current_move {
                     Some(group_move) => break group_move,

@@ -243,20 +243,16 @@ mod tests {
     use super::*;
     use crate::server::testing::{POLL_INTERVAL, TIMEOUT, free_address, start_test_replica};
     use std::collections::BTreeMap;
-    use std::io::ErrorKind;
     use std::time::Instant;
     use tenfour_metadata_client::net::{
         Connection, ExpectedPeer, Frame, FrameKind, Hello, Link, LocalIdentity, Role,
+        postcard_encoder,
     };
     use tenfour_rdma::ClusterKey;
     use tenfour_types::ClusterId;
 
     async fn send_request(connection: &Connection, request: ExportRequest) -> Frame {
-        let write_body = |out: &mut Vec<u8>| {
-            postcard::to_io(&request, out)
-                .map(drop)
-                .map_err(|_| ErrorKind::InvalidInput.into())
-        };
+        let write_body = postcard_encoder(&request);
         connection
             .request_with_timeout(TIMEOUT, FrameKind::Export, 1, write_body)
             .await

@@ -22,7 +22,7 @@ use tenfour_metadata_client::api::cluster::{Split, SplitPhase, SplitStatus};
 use tenfour_metadata_client::api::{
     ClusterCommand, ClusterQuery, ClusterRejection, ClusterResponse,
 };
-use tenfour_metadata_client::client::{Metadata, MetadataClientOptions, MetadataError};
+use tenfour_metadata_client::client::{Metadata, MetadataError};
 use tenfour_types::{LogLimiter, MetaGroupId, Scaled};
 use tokio::task::{JoinError, JoinSet, spawn_blocking};
 
@@ -37,21 +37,12 @@ pub(in crate::server) async fn run_split_worker(
     core: Arc<ReplicaCore>,
     factory: Arc<GroupFactory>,
 ) {
-    let client_options = MetadataClientOptions {
-        cluster: core.hello.cluster,
-        cluster_key: core.link_identity.cluster_key.clone(),
-        replica_addresses: core
-            .configured_replica_addresses
-            .values()
-            .cloned()
-            .collect(),
-        timeout: REPORT_TIMEOUT,
-    };
+    let metadata_client = core.new_client(REPORT_TIMEOUT);
     let mut split_worker = SplitWorker {
         groups_with_fence_driver: core.startup_object_groups().collect(),
         core,
         factory,
-        metadata_client: Metadata::unconnected(&client_options),
+        metadata_client,
         parent_copy: None,
         last_copy_failed: false,
         has_removed_stale_copies: false,

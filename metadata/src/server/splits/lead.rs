@@ -18,16 +18,15 @@ use crate::state::{
     is_usage_backfill_complete, object_count,
 };
 use crate::table::{Table, TableError};
-use bytes::Bytes;
 use futures::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::api::cluster::{METADATA_GROUPS_MAX, Split, SplitPhase};
 use tenfour_metadata_client::api::{ClusterCommand, Envelope, IndexCommand};
-use tenfour_metadata_client::client::{Metadata, MetadataClientOptions};
+use tenfour_metadata_client::client::Metadata;
 use tenfour_types::level::CLUSTER_COMMAND_COUNTS;
-use tenfour_types::{CommandId, LeaseId, MetaGroupId, Scaled};
+use tenfour_types::{MetaGroupId, Scaled};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Timeout for a group 0 command, after which it is retried.
@@ -47,16 +46,7 @@ const PIPELINE_DEPTH: usize = 4;
 const LEADER_TENURE_MIN: Duration = Duration::from_secs(3);
 
 pub(in crate::server) async fn coordinate_splits(core: Arc<ReplicaCore>) {
-    let metadata_client = Metadata::unconnected(&MetadataClientOptions {
-        cluster: core.hello.cluster,
-        cluster_key: core.link_identity.cluster_key.clone(),
-        replica_addresses: core
-            .configured_replica_addresses
-            .values()
-            .cloned()
-            .collect(),
-        timeout: COMMIT_TIMEOUT,
-    });
+    let metadata_client = core.new_client(COMMIT_TIMEOUT);
     let mut last_size_check_at = Instant::now();
     let mut elected_at_by_group = BTreeMap::new();
     let mut cluster_leader_and_election_time = (None, last_size_check_at);
@@ -242,15 +232,10 @@ async fn commit_row_batches(
     group_id: MetaGroupId,
     command: IndexCommand,
 ) -> bool {
-    let id = CommandId {
-        lease: LeaseId(0),
-        sequence: 0,
-    };
-    let encode_result = postcard::to_stdvec(&Envelope::internal(id, command));
-    let (Some(group), Ok(encoded_command)) = (core.hosted_group(group_id.0), encode_result) else {
+    let Some(group) = core.hosted_group(group_id.0) else {
         return false;
     };
-    let encoded_command = Bytes::from(encoded_command);
+    let encoded_command = Envelope::without_lease(command).encode();
     let commit_futures =
         (0..PIPELINE_DEPTH).map(|_| group.commit_and_wait(encoded_command.clone()));
     join_all(commit_futures).await.iter().any(Result::is_ok)

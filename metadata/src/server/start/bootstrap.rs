@@ -21,8 +21,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection};
-use tenfour_metadata_client::client::{Metadata, MetadataClientOptions, MetadataError};
-use tenfour_metadata_client::net::{FrameKind, LinkError};
+use tenfour_metadata_client::client::{Metadata, MetadataError};
+use tenfour_metadata_client::net::{FrameKind, LinkError, postcard_encoder};
 use tenfour_types::{CommandId, LeaseId, Level, Scaled};
 use tokio::task::JoinSet;
 
@@ -241,11 +241,7 @@ async fn finish_bootstrap(
                     .control_link(*id, replica)?
                     .get_or_connect()
                     .await?;
-                let write_body = |out: &mut Vec<u8>| {
-                    postcard::to_io(members, out)
-                        .map(drop)
-                        .map_err(|_| std::io::ErrorKind::InvalidInput.into())
-                };
+                let write_body = postcard_encoder(members);
                 let response = connection
                     .request_with_timeout(
                         IDENTIFY_TIMEOUT.scaled(),
@@ -261,16 +257,7 @@ async fn finish_bootstrap(
             _ => core.initialize_group(group_id.0, members.clone()).await?,
         }
     }
-    let metadata_client = Metadata::unconnected(&MetadataClientOptions {
-        cluster: core.hello.cluster,
-        cluster_key: core.link_identity.cluster_key.clone(),
-        replica_addresses: core
-            .configured_replica_addresses
-            .values()
-            .cloned()
-            .collect(),
-        timeout: BOOTSTRAP_COMMAND_TIMEOUT,
-    });
+    let metadata_client = core.new_client(BOOTSTRAP_COMMAND_TIMEOUT);
     // Raise the feature level to the highest that all replicas support. Do this before the
     // bootstrap command, so that no client ever sees the new cluster at a lower level.
     let feature_level = levels::fetch_highest_common_level(core, members)

@@ -11,6 +11,7 @@ use crate::api::cluster::{ClusterCommand, ClusterRejection, Quota};
 use crate::api::index::{BucketUsage, QuotaShare, USAGE_BUCKETS_MAX, Usage};
 use crate::api::queries;
 use crate::client::{Metadata, MetadataError};
+use futures::future::BoxFuture;
 use plan::{AllocationStep, UsageAndShare};
 use std::time::Duration;
 use tenfour_types::{BucketId, MetaGroupId, Scaled as _};
@@ -135,123 +136,139 @@ impl Metadata {
     /// `extra_demand` names a group, and the additional objects and bytes that it needs to store.
     /// That group's share is raised accordingly. If the bucket's quota is changed during the call,
     /// the new value replaces `quota`.
-    pub async fn allocate_quota(
+    #[inline(never)]
+    pub fn allocate_quota(
         &self,
         bucket_id: BucketId,
         mut quota: Quota,
         extra_demand: Option<(MetaGroupId, Usage)>,
-    ) -> Result<QuotaCheck, MetadataError> {
-        // A cache's shares are fixed, and its groups reject only what no eviction could make fit.
-        if bucket_id.is_cache() {
-            let usages = self.bucket_usages(&[bucket_id]).await?;
-            let usage = usages.into_iter().flatten().next().unwrap_or_default();
-            return Ok(match extra_demand {
-                Some(_) => QuotaCheck::Exceeded(usage),
-                None => QuotaCheck::Available(usage),
-            });
-        }
-        let (requesting_group, requested_usage) = extra_demand.unwrap_or_default();
-        for _ in 0..ALLOCATION_STEPS_MAX {
-            let Some(allocation) = self.wait_for_converged_allocation(bucket_id).await? else {
-                return Ok(QuotaCheck::NotCounted);
-            };
-            let QuotaAllocation {
-                usage_by_group,
-                revision: share_revision,
-                is_converged,
-            } = allocation;
-            if !is_converged {
-                // The groups disagree about the shares. Reset all shares to zero, the only value
-                // that is safe without knowing the other groups' shares.
-                let empty_share = QuotaShare {
-                    max_objects: Some(0),
-                    max_bytes: Some(0),
-                };
-                let shares = usage_by_group
-                    .iter()
-                    .map(|(group, _)| (*group, empty_share))
-                    .collect();
-                self.commit_allocation(bucket_id, &mut quota, share_revision, shares)
-                    .await?;
-                continue;
-            }
-            let total_usage = usage_by_group
-                .iter()
-                .fold(Usage::default(), |sum, (_, usage)| {
-                    sum.saturating_add(usage.used)
+    ) -> BoxFuture<'_, Result<QuotaCheck, MetadataError>> {
+        Box::pin(async move {
+            // A cache's shares are fixed, and its groups reject only what no eviction could make fit.
+            if bucket_id.is_cache() {
+                let usages = self.bucket_usages(&[bucket_id]).await?;
+                let usage = usages.into_iter().flatten().next().unwrap_or_default();
+                return Ok(match extra_demand {
+                    Some(_) => QuotaCheck::Exceeded(usage),
+                    None => QuotaCheck::Available(usage),
                 });
-            let requesting_group_index = usage_by_group
-                .iter()
-                .position(|(group, _)| *group == requesting_group)
-                .unwrap_or(0);
-            let next_step_for_resource =
-                |resource_limit,
-                 select_resource: fn(&BucketUsage) -> UsageAndShare,
-                 requested_amount| {
-                    let group_quotas: Vec<UsageAndShare> = usage_by_group
-                        .iter()
-                        .map(|(_, usage)| select_resource(usage))
-                        .collect();
-                    plan::next_step(
-                        resource_limit,
-                        &group_quotas,
-                        (requesting_group_index, requested_amount),
-                    )
+            }
+            let (requesting_group, requested_usage) = extra_demand.unwrap_or_default();
+            for _ in 0..ALLOCATION_STEPS_MAX {
+                let Some(allocation) = self.wait_for_converged_allocation(bucket_id).await? else {
+                    return Ok(QuotaCheck::NotCounted);
                 };
-            let select_objects = |usage: &BucketUsage| UsageAndShare {
-                used: usage.used.objects,
-                share: usage.share.max_objects,
-            };
-            let select_bytes = |usage: &BucketUsage| UsageAndShare {
-                used: usage.used.bytes,
-                share: usage.share.max_bytes,
-            };
-            let steps = (
-                next_step_for_resource(quota.max_objects, select_objects, requested_usage.objects),
-                next_step_for_resource(quota.max_bytes, select_bytes, requested_usage.bytes),
-            );
-            let (objects_step, bytes_step) = match steps {
-                (AllocationStep::InsufficientQuota, _) | (_, AllocationStep::InsufficientQuota) => {
-                    return Ok(QuotaCheck::Exceeded(total_usage));
+                let QuotaAllocation {
+                    usage_by_group,
+                    revision: share_revision,
+                    is_converged,
+                } = allocation;
+                if !is_converged {
+                    // The groups disagree about the shares. Reset all shares to zero, the only value
+                    // that is safe without knowing the other groups' shares.
+                    let empty_share = QuotaShare {
+                        max_objects: Some(0),
+                        max_bytes: Some(0),
+                    };
+                    let shares = usage_by_group
+                        .iter()
+                        .map(|(group, _)| (*group, empty_share))
+                        .collect();
+                    self.commit_allocation(bucket_id, &mut quota, share_revision, shares)
+                        .await?;
+                    continue;
                 }
-                (AllocationStep::Settled, AllocationStep::Settled) => {
+                let total_usage = usage_by_group
+                    .iter()
+                    .fold(Usage::default(), |sum, (_, usage)| {
+                        sum.saturating_add(usage.used)
+                    });
+                let requesting_group_index = usage_by_group
+                    .iter()
+                    .position(|(group, _)| *group == requesting_group)
+                    .unwrap_or(0);
+                let next_step_for_resource =
+                    |resource_limit,
+                     select_resource: fn(&BucketUsage) -> UsageAndShare,
+                     requested_amount| {
+                        let group_quotas: Vec<UsageAndShare> = usage_by_group
+                            .iter()
+                            .map(|(_, usage)| select_resource(usage))
+                            .collect();
+                        plan::next_step(
+                            resource_limit,
+                            &group_quotas,
+                            (requesting_group_index, requested_amount),
+                        )
+                    };
+                let select_objects = |usage: &BucketUsage| UsageAndShare {
+                    used: usage.used.objects,
+                    share: usage.share.max_objects,
+                };
+                let select_bytes = |usage: &BucketUsage| UsageAndShare {
+                    used: usage.used.bytes,
+                    share: usage.share.max_bytes,
+                };
+                let steps = (
+                    next_step_for_resource(
+                        quota.max_objects,
+                        select_objects,
+                        requested_usage.objects,
+                    ),
+                    next_step_for_resource(quota.max_bytes, select_bytes, requested_usage.bytes),
+                );
+                let (objects_step, bytes_step) = match steps {
+                    (AllocationStep::InsufficientQuota, _)
+                    | (_, AllocationStep::InsufficientQuota) => {
+                        return Ok(QuotaCheck::Exceeded(total_usage));
+                    }
+                    (AllocationStep::Settled, AllocationStep::Settled) => {
+                        return Ok(QuotaCheck::Available(total_usage));
+                    }
+                    steps => steps,
+                };
+                let share_after_step =
+                    |step: &AllocationStep, group_index: usize, current_share: Option<u64>| {
+                        match step {
+                            AllocationStep::SetShares(shares) => {
+                                shares.get(group_index).copied().flatten()
+                            }
+                            AllocationStep::Settled | AllocationStep::InsufficientQuota => {
+                                current_share
+                            }
+                        }
+                    };
+                let shares =
+                    usage_by_group
+                        .iter()
+                        .enumerate()
+                        .map(|(group_index, (group, usage))| {
+                            let QuotaShare {
+                                max_objects: objects_share,
+                                max_bytes: bytes_share,
+                            } = usage.share;
+                            let share = QuotaShare {
+                                max_objects: share_after_step(
+                                    &objects_step,
+                                    group_index,
+                                    objects_share,
+                                ),
+                                max_bytes: share_after_step(&bytes_step, group_index, bytes_share),
+                            };
+                            (*group, share)
+                        });
+                if !self
+                    .commit_allocation(bucket_id, &mut quota, share_revision, shares.collect())
+                    .await?
+                {
                     return Ok(QuotaCheck::Available(total_usage));
                 }
-                steps => steps,
-            };
-            let share_after_step = |step: &AllocationStep,
-                                    group_index: usize,
-                                    current_share: Option<u64>| {
-                match step {
-                    AllocationStep::SetShares(shares) => shares.get(group_index).copied().flatten(),
-                    AllocationStep::Settled | AllocationStep::InsufficientQuota => current_share,
-                }
-            };
-            let shares = usage_by_group
-                .iter()
-                .enumerate()
-                .map(|(group_index, (group, usage))| {
-                    let QuotaShare {
-                        max_objects: objects_share,
-                        max_bytes: bytes_share,
-                    } = usage.share;
-                    let share = QuotaShare {
-                        max_objects: share_after_step(&objects_step, group_index, objects_share),
-                        max_bytes: share_after_step(&bytes_step, group_index, bytes_share),
-                    };
-                    (*group, share)
-                });
-            if !self
-                .commit_allocation(bucket_id, &mut quota, share_revision, shares.collect())
-                .await?
-            {
-                return Ok(QuotaCheck::Available(total_usage));
             }
-        }
-        Err(MetadataError::Unavailable(
-            "failed to allocate the bucket's quota: concurrent requests keep reallocating it"
-                .to_owned(),
-        ))
+            Err(MetadataError::Unavailable(
+                "failed to allocate the bucket's quota: concurrent requests keep reallocating it"
+                    .to_owned(),
+            ))
+        })
     }
 
     /// Commits new shares, and returns whether the bucket still exists.
