@@ -192,7 +192,7 @@ pub trait Variant {
 
 impl VariantCounts {
     /// Returns the feature level that introduced the enum variant of `value`.
-    pub fn level_of(self, value: &dyn Variant) -> Level {
+    pub fn level_of(self, value: &impl Variant) -> Level {
         let value_variant_index = value.index();
         let earlier_level_count = self
             .0

@@ -9,9 +9,7 @@ use std::sync::Arc;
 use tenfour_access::Identity;
 use tenfour_metadata_client::api::cluster::{BucketChange, BucketSettings, ClusterSuccess};
 use tenfour_metadata_client::api::index::IMPORT_DOCUMENT;
-use tenfour_metadata_client::api::{
-    Bucket, BucketState, ClusterCommand, Config, IndexQuery, IndexResponse, User,
-};
+use tenfour_metadata_client::api::{Bucket, BucketState, ClusterCommand, Config, User, queries};
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{BucketId, BucketName, ObjectKey, Versioning};
 
@@ -272,14 +270,10 @@ async fn has_no_objects_or_uploads(
     loop {
         let group_ids = backend.index_group_ids();
         for group_id in &group_ids {
-            let build_query = |_: &AuthorizedBucket| IndexQuery::IsEmpty { bucket };
-            match backend
-                .query(access_request, GroupSelector::Id(*group_id), &build_query)
-                .await?
-            {
-                IndexResponse::IsEmpty(true) => {}
-                IndexResponse::IsEmpty(false) => return Ok(false),
-                _ => return Err(OpError::unexpected_response("IsEmpty")),
+            let build_query = |_: &AuthorizedBucket| queries::IsEmpty { bucket };
+            let group = GroupSelector::Id(*group_id);
+            if !crate::query(backend, access_request, group, build_query).await? {
+                return Ok(false);
             }
         }
         // If a metadata group was split meanwhile, the loop above may have missed the new group, so

@@ -71,6 +71,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tenfour_kms::{KeyError, KeyManager};
 use tenfour_metadata_client::api::index::{IndexSuccess, ListVersionsRequest, VersionPage};
+use tenfour_metadata_client::api::queries::IndexRead;
 use tenfour_metadata_client::api::{
     ClusterCommand, ClusterRejection, Config, IndexCommand, IndexQuery, IndexRejection,
     IndexResponse, ListPage, ListRequest,
@@ -270,6 +271,18 @@ pub async fn admit(
         backend.wait_for_ceilings(account, request_count).await?;
     }
     Ok(())
+}
+
+/// Like [`Backend::query`], but returns the query's own response type.
+pub async fn query<Q: IndexRead>(
+    backend: &dyn Backend,
+    authorizer: &dyn Authorize,
+    group: GroupSelector<'_>,
+    build_query: impl Fn(&AuthorizedBucket) -> Q + Send + Sync,
+) -> Result<Q::Response, OpError> {
+    let build_query = |bucket: &AuthorizedBucket| -> IndexQuery { build_query(bucket).into() };
+    let response = backend.query(authorizer, group, &build_query).await?;
+    Q::extract(response).ok_or_else(|| OpError::unexpected_response(std::any::type_name::<Q>()))
 }
 
 /// Builds the command for [`Backend::commit`].

@@ -17,7 +17,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use tenfour_kms::CustomerKey;
 use tenfour_metadata_client::api::index::PartPage;
-use tenfour_metadata_client::api::{Config, IndexQuery, IndexResponse, Precondition};
+use tenfour_metadata_client::api::{Config, Precondition, queries};
 use tenfour_types::{Attributes, CommandId, Manifest, ObjectKey, VersionId, VersionRef};
 
 /// The parameters and preconditions of a read.
@@ -390,23 +390,15 @@ pub async fn list_parts(
     part_number_marker: u32,
     limit: u32,
 ) -> Result<PartPage, OpError> {
-    let build_query = |bucket: &AuthorizedBucket| {
-        let bucket = bucket.id;
-        let key = key.clone();
-        IndexQuery::ObjectParts {
-            bucket,
-            key,
-            version_command_id,
-            version_id,
-            after_part_number: part_number_marker,
-            limit,
-        }
+    let build_query = |bucket: &AuthorizedBucket| queries::ObjectParts {
+        bucket: bucket.id,
+        key: key.clone(),
+        version_command_id,
+        version_id,
+        after_part_number: part_number_marker,
+        limit,
     };
-    match backend
-        .query(access_request, GroupSelector::ForKey(key), &build_query)
-        .await?
-    {
-        IndexResponse::ObjectParts(page) => page.ok_or(OpError::NoSuchKey),
-        _ => Err(OpError::unexpected_response("ObjectParts")),
-    }
+    let group = GroupSelector::ForKey(key);
+    let page = crate::query(backend, access_request, group, build_query).await?;
+    page.ok_or(OpError::NoSuchKey)
 }

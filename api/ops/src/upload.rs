@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tenfour_metadata_client::api::index::{EventKind, IndexSuccess};
 use tenfour_metadata_client::api::{
-    IndexCommand, IndexQuery, IndexResponse, Part, Precondition, UploadPartsPage, UploadView,
+    IndexCommand, Part, Precondition, UploadPartsPage, UploadView, queries,
 };
 use tenfour_types::level::OBJECT_VERSIONING_LEVEL;
 use tenfour_types::limits::{OBJECT_BYTES_MAX, PART_BYTES_MIN, PARTS_MAX};
@@ -94,20 +94,15 @@ pub async fn list_parts(
     part_number_marker: u32,
     limit: u32,
 ) -> Result<UploadPartsPage, OpError> {
-    let build_query = |bucket: &AuthorizedBucket| IndexQuery::Parts {
+    let build_query = |bucket: &AuthorizedBucket| queries::Parts {
         bucket: bucket.id,
         key: key.clone(),
         upload,
         after_part_number: part_number_marker,
         limit,
     };
-    match backend
-        .query(authorizer, GroupSelector::ForKey(key), &build_query)
-        .await?
-    {
-        IndexResponse::Parts(page) => page.ok_or(OpError::NoSuchUpload),
-        _ => Err(OpError::unexpected_response("Parts")),
-    }
+    let page = crate::query(backend, authorizer, GroupSelector::ForKey(key), build_query).await?;
+    page.ok_or(OpError::NoSuchUpload)
 }
 
 /// Adds the upload's initiator and encryption settings to `access_request`, unless the request is

@@ -6,7 +6,7 @@ use crate::transfer::AuthorizedBucket;
 use crate::{Backend, GroupSelector, OpError};
 use std::collections::BTreeSet;
 use tenfour_metadata_client::MetadataError;
-use tenfour_metadata_client::api::{IndexQuery, IndexResponse, UploadView};
+use tenfour_metadata_client::api::{UploadView, queries};
 use tenfour_types::UploadId;
 use tenfour_types::limits::LIST_KEYS_MAX;
 
@@ -117,19 +117,14 @@ async fn fetch_batch(
     let mut merged_uploads = Vec::new();
     let group_ids = backend.index_group_ids();
     for group_id in group_ids.iter().copied() {
-        let build_query = |bucket: &AuthorizedBucket| IndexQuery::Uploads {
+        let build_query = |bucket: &AuthorizedBucket| queries::Uploads {
             bucket: bucket.id,
             prefix: request.prefix.clone(),
             after: start_after.clone(),
             limit: LIST_KEYS_MAX as u32,
         };
-        match backend
-            .query(access_request, GroupSelector::Id(group_id), &build_query)
-            .await?
-        {
-            IndexResponse::Uploads(uploads) => merged_uploads.extend(uploads),
-            _ => return Err(OpError::unexpected_response("Uploads")),
-        }
+        let group = GroupSelector::Id(group_id);
+        merged_uploads.extend(crate::query(backend, access_request, group, build_query).await?);
     }
     // If a metadata group was split during these queries, the uploads that moved could be missing.
     if backend.index_group_ids() != group_ids {

@@ -10,7 +10,7 @@ use crate::gateway::Gateway;
 use std::time::Duration;
 use tenfour_metadata_client::api::{Envelope, IndexCommand};
 use tenfour_metadata_client::{Lease, MetadataError};
-use tenfour_types::{CommandId, ConfigVersion, MetaGroupId, Scaled as _};
+use tenfour_types::{CommandId, MetaGroupId, Scaled as _};
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
@@ -74,13 +74,7 @@ async fn commit_with_retry(
 ) -> Option<CommandId> {
     let _permit = gateway.state.pin_commit_permits.acquire().await.ok()?;
     let command_ticket = lease.allocate_command();
-    let envelope = Envelope {
-        id: command_ticket.id(),
-        // Pins need no authorization. Claim the highest configuration version, so that the command
-        // is never rejected for a stale authorization.
-        config_version: ConfigVersion(u64::MAX),
-        command,
-    };
+    let envelope = Envelope::internal(command_ticket.id(), command);
     while !lease.is_ended() {
         match gateway.metadata().commit(group_id, envelope.clone()).await {
             Ok(reply) => {

@@ -38,6 +38,9 @@ use serde::{Deserialize, Serialize};
 use tenfour_types::level::{Variant, variant_index};
 use tenfour_types::{CommandId, ConfigVersion, LeaseId};
 
+/// A config version that no metadata group ever passes.
+const NEVER_STALE: ConfigVersion = ConfigVersion(u64::MAX);
+
 /// A command for one of groups 1..n. It carries an id, so that it is applied only once, however
 /// often it is sent.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -57,7 +60,7 @@ impl<C> Envelope<C> {
     pub fn internal(id: CommandId, command: C) -> Self {
         Self {
             id,
-            config_version: ConfigVersion(u64::MAX),
+            config_version: NEVER_STALE,
             command,
         }
     }

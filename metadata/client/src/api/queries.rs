@@ -16,8 +16,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tenfour_placement::ClusterMap;
 use tenfour_types::{
-    BucketId, CommandId, DiskId, Epoch, NodeId, ObjectKey, PlacementGroupId, StripeId, StripeRow,
-    UploadId, VersionId,
+    BucketId, CommandId, ConfigVersion, DiskId, Epoch, NodeId, ObjectKey, PlacementGroupId,
+    StripeId, StripeRow, UploadId, VersionId,
 };
 
 /// A query whose response arrives as a `Wire`.
@@ -84,6 +84,9 @@ queries! { ClusterQuery, ClusterResponse;
     Status -> ClusterStatus: Status(status) => status;
     Map { known_epoch: Epoch } -> Option<Arc<ClusterMap>>: Map(map) => map;
     Level -> super::LevelStatus: Level(status) => status;
+    ConfigKeySlots -> cluster::ConfigBatch: ConfigBatch(Some(batch)) => batch;
+    ConfigPage { after: Option<cluster::ConfigKey> } -> cluster::ConfigBatch: ConfigBatch(Some(batch)) => batch;
+    ConfigUpdates { known_version: ConfigVersion } -> Option<cluster::ConfigBatch>: ConfigBatch(batch) => batch;
     StateMark -> Option<cluster::StateMark>: StateMark(mark) => mark;
     Backups -> BackupCatalog: Backups(catalog) => catalog;
     BackupSeries -> Series: BackupSeries(series) => series;

@@ -1,8 +1,8 @@
 //! Refreshes the client's cached config: the cluster's buckets, users and settings. The cached
 //! config always reflects exactly one config version, never a mix of several.
 
-use crate::api::cluster::{ConfigBatch, ConfigEntry};
-use crate::api::{ClusterQuery, ClusterResponse, Config, Delta};
+use crate::api::cluster::ConfigEntry;
+use crate::api::{ClusterQuery, ClusterResponse, Config, Delta, queries};
 use crate::client::{Metadata, MetadataError, invalid_response_error, replace_if_newer};
 use futures::future::BoxFuture;
 use std::sync::Arc;
@@ -44,10 +44,7 @@ impl Metadata {
                 }
             }
             if self.inner.config_scope == ConfigScope::RoutingOnly {
-                let batch = self
-                    .fetch_config_batch(ClusterQuery::ConfigKeySlots)
-                    .await?
-                    .ok_or_else(invalid_response_error)?;
+                let batch = self.cluster_query(queries::ConfigKeySlots).await?;
                 return Ok(self.cache_config(Config::default().apply_batch(batch)));
             }
             if let Some(config) = self
@@ -95,10 +92,10 @@ impl Metadata {
         // The metadata service keeps the changes of the last `CONFIG_LOG_VERSIONS` config versions.
         // Each batch advances by at least one version, so that many batches suffice.
         for _ in 0..CONFIG_LOG_VERSIONS {
-            let query = ClusterQuery::ConfigUpdates {
+            let query = queries::ConfigUpdates {
                 known_version: config.version,
             };
-            let Some(batch) = self.fetch_config_batch(query).await? else {
+            let Some(batch) = self.cluster_query(query).await? else {
                 return Ok(None);
             };
             let is_last = batch.is_last;
@@ -118,9 +115,8 @@ impl Metadata {
         let mut initial_version = None;
         loop {
             let page = self
-                .fetch_config_batch(ClusterQuery::ConfigPage { after: cursor })
-                .await?
-                .ok_or_else(invalid_response_error)?;
+                .cluster_query(queries::ConfigPage { after: cursor })
+                .await?;
             let first_page_version = *initial_version.get_or_insert(page.version);
             let is_last = page.is_last;
             cursor = page.entries.last().map(ConfigEntry::key);
@@ -137,16 +133,6 @@ impl Metadata {
                     .await?
                     .ok_or_else(too_many_changes_error);
             }
-        }
-    }
-
-    async fn fetch_config_batch(
-        &self,
-        query: ClusterQuery,
-    ) -> Result<Option<ConfigBatch>, MetadataError> {
-        match self.cluster_query(query).await? {
-            ClusterResponse::ConfigBatch(batch) => Ok(batch),
-            _ => Err(invalid_response_error()),
         }
     }
 

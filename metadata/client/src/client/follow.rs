@@ -9,7 +9,7 @@
 //! Where possible, only deltas are transferred, because a thousand processes may request the same
 //! change at once.
 
-use crate::api::{ClusterQuery, ClusterResponse};
+use crate::api::{ClusterQuery, ClusterResponse, queries};
 use crate::client::{ClientInner, Metadata, MetadataError, invalid_response_error};
 use crate::net::{FrameKind, postcard_encoder};
 use std::sync::{Arc, Weak};
@@ -123,12 +123,11 @@ impl Metadata {
     /// Reads the cluster map linearizably. Returns `None` if the cached map is already current.
     pub(super) async fn fetch_newer_map(&self) -> Result<Option<Arc<ClusterMap>>, MetadataError> {
         let cached_map: Arc<ClusterMap> = self.map();
-        let query = ClusterQuery::MapSince {
-            known_epoch: cached_map.epoch,
-        };
+        let known_epoch = cached_map.epoch;
+        let query = ClusterQuery::MapSince { known_epoch };
         let are_deltas_supported: bool = CLUSTER_QUERY_COUNTS.level_of(&query) <= self.level();
         if !are_deltas_supported || cached_map.epoch == Epoch::default() {
-            return self.fetch_full_map_if_newer(cached_map.epoch).await;
+            return self.cluster_query(queries::Map { known_epoch }).await;
         }
         match self.cluster_query(query).await? {
             ClusterResponse::Map(map) => Ok(map),
@@ -142,25 +141,11 @@ impl Metadata {
                             "failed to apply an incremental update to the cached cluster map; \
                              reloading it in full"
                         );
-                        self.fetch_full_map_if_newer(Epoch::default()).await
+                        let known_epoch = Epoch::default();
+                        self.cluster_query(queries::Map { known_epoch }).await
                     }
                 }
             }
-            _ => Err(invalid_response_error()),
-        }
-    }
-
-    async fn fetch_full_map_if_newer(
-        &self,
-        cached_epoch: Epoch,
-    ) -> Result<Option<Arc<ClusterMap>>, MetadataError> {
-        match self
-            .cluster_query(ClusterQuery::Map {
-                known_epoch: cached_epoch,
-            })
-            .await?
-        {
-            ClusterResponse::Map(map) => Ok(map),
             _ => Err(invalid_response_error()),
         }
     }

@@ -19,7 +19,7 @@
 
 use crate::api::index::replication::QueueChange;
 use crate::api::index::{ListVersionsRequest, StripeState, UnmergedObject, VersionedIndexResponse};
-use crate::api::queries::IndexRead;
+use crate::api::queries::{self, IndexRead};
 use crate::api::{
     Config, Envelope, IndexCommand, IndexQuery, IndexRejection, IndexReply, IndexResponse,
 };
@@ -325,38 +325,29 @@ impl Metadata {
         let query = IndexQuery::StripeStates {
             stripes: stripe_ids.to_vec(),
         };
-        let mut merged_result: Option<(VersionedIndexResponse, Vec<StripeState>)> = None;
+        let mut merged: Option<VersionedIndexResponse<Vec<StripeState>>> = None;
         for related_group in &related_groups {
-            let (_, mut response) = self.query_following_splits(*related_group, &query).await?;
-            let IndexResponse::StripeStates(group_states) =
-                std::mem::replace(&mut response.response, IndexResponse::IsEmpty(true))
-            else {
-                return Err(invalid_response_error());
-            };
-            merged_result = Some(match merged_result {
-                None => (response, group_states),
-                Some((first_response, merged_states))
-                    if merged_states.len() == group_states.len() =>
-                {
-                    (
-                        first_response,
-                        merged_states
-                            .into_iter()
-                            .zip(group_states)
-                            .map(|(left, right)| merge_stripe_states(left, right))
-                            .collect(),
-                    )
+            let (_, response) = self.query_following_splits(*related_group, &query).await?;
+            let group_states = extract_response::<queries::StripeStates>(response)?;
+            match &mut merged {
+                None => merged = Some(group_states),
+                Some(merged) if merged.response.len() == group_states.response.len() => {
+                    for (state, other) in merged.response.iter_mut().zip(group_states.response) {
+                        *state = merge_stripe_states(state.clone(), other);
+                    }
                 }
                 Some(_) => return Err(invalid_response_error()),
-            });
+            }
         }
         if self.group_with_descendants(group) != related_groups {
             return Err(MetadataError::GroupSplit);
         }
-        let (first_response, stripe_states) = merged_result.ok_or_else(invalid_response_error)?;
+        let merged = merged.ok_or_else(invalid_response_error)?;
         Ok(VersionedIndexResponse {
-            response: IndexResponse::StripeStates(stripe_states),
-            ..first_response
+            response: IndexResponse::StripeStates(merged.response),
+            config_version: merged.config_version,
+            applied_index: merged.applied_index,
+            grouping_version: merged.grouping_version,
         })
     }
 }

@@ -7,7 +7,7 @@ use crate::api::index::replication::{
 use crate::api::queries;
 use crate::api::{Envelope, IndexCommand, IndexReply};
 use crate::client::{Metadata, MetadataError};
-use tenfour_types::{BucketId, CommandId, ConfigVersion, LeaseId, MetaGroupId};
+use tenfour_types::{BucketId, ConfigVersion, MetaGroupId};
 
 impl Metadata {
     /// Returns the replication backlog of each bucket that has a queue in `group`.
@@ -62,12 +62,8 @@ impl Metadata {
         change: QueueChange,
     ) -> Result<IndexReply, MetadataError> {
         let envelope = Envelope {
-            id: CommandId {
-                lease: LeaseId(0),
-                sequence: 0,
-            },
             config_version,
-            command: IndexCommand::ChangeReplicationQueue { bucket, change },
+            ..Envelope::without_lease(IndexCommand::ChangeReplicationQueue { bucket, change })
         };
         self.commit(group, envelope).await
     }

@@ -24,7 +24,7 @@ const FENCES_PER_BATCH_MAX: usize = 64;
 const FENCE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(in crate::server) fn spawn_fence_drivers(core: &Arc<ReplicaCore>, tasks: &mut JoinSet<()>) {
-    let metadata = new_metadata_client(core);
+    let metadata = core.new_client(FENCE_TIMEOUT);
     for group_id in core.startup_object_groups() {
         let task = run_fence_driver(Arc::clone(core), metadata.clone(), group_id);
         tasks.spawn(Arc::clone(core).run_with_panic_guard("fence driver", task));
