@@ -11,6 +11,7 @@ put into a swap file what is not in their memory, so all of that is searched. Ga
 import base64
 import hashlib
 import itertools
+import mmap
 import re
 import socket
 import subprocess
@@ -34,7 +35,12 @@ CUSTOMER = {"SSECustomerAlgorithm": "AES256", "SSECustomerKey": CUSTOMER_KEY}
 MODES = [{"ServerSideEncryption": "AES256"}, {"ServerSideEncryption": "aws:kms"}, CUSTOMER]
 # One that shares a stripe, one with a stripe of its own, and the first part of an upload.
 SMALL, LARGE, PART = (PIECE * (size // len(PIECE)) for size in (1000, 600_000, 5 << 20))
-CHUNK = 16 << 20
+CHUNK = 64 << 10
+# The length of the longest text.
+OVERLAP = 64
+ZEROES = bytes(CHUNK + OVERLAP)
+# An entry of /proc/PID/pagemap is at least this if its page is resident or swapped out.
+PAGE_IN_USE = 1 << 62
 
 
 class Recorder(threading.Thread):
@@ -45,27 +51,42 @@ class Recorder(threading.Thread):
         self.socket = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM, socket.htons(ETHERNET_ALL))
         self.socket.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, 256 << 20)
         self.socket.bind(("lo", 0))
-        self.heard = []
+        self.socket.settimeout(0.2)
+        self.is_finishing = False
+        # The loopback device shows every segment twice.
+        self.heard = set()
+
+    def finish(self):
+        """Returns the payloads once the network is silent."""
+        self.is_finishing = True
+        self.join()
+        self.socket.close()
+        return self.heard
 
     def run(self):
         while True:
-            packet = self.socket.recv(1 << 17)
+            try:
+                packet = self.socket.recv(1 << 17)
+            except TimeoutError:
+                if self.is_finishing:
+                    return
+                continue
             head = (packet[0] & 15) * 4
             ports = {int.from_bytes(packet[at : at + 2]) for at in (head, head + 2)}
             if packet[9] == TCP and S3_PORT not in ports and len(packet) > head + TCP_HEAD:
-                self.heard.append(packet[head + TCP_HEAD :])
+                self.heard.add(packet[head + TCP_HEAD :])
 
 
 def found(texts, parts):
     """The names of the texts that are in any of the parts."""
-    return {name for part in parts for name, text in texts.items() if text in part}
+    return {name for part in parts if part != ZEROES for name, text in texts.items() if text in part}
 
 
-def chunks(file, start, end):
+def chunks(file, start, end, is_wanted=lambda _: True):
     """They overlap, so that nothing lies between two."""
-    for at in range(start, end, CHUNK):
+    for at in filter(is_wanted, range(start, end, CHUNK)):
         file.seek(at)
-        yield file.read(min(CHUNK + 64, end - at))
+        yield file.read(min(CHUNK + OVERLAP, end - at))
 
 
 def files(paths):
@@ -76,11 +97,20 @@ def files(paths):
 
 def memory(pid):
     """All that a process of this script's cluster can write to, and has touched."""
-    mappings = re.findall(r"^(\w+)-(\w+) rw.*?^Rss: +(\d+)", Path(f"/proc/{pid}/smaps").read_text(), re.MULTILINE | re.DOTALL)
-    with open(f"/proc/{pid}/mem", "rb", buffering=0) as file:
-        for start, end, resident in mappings:
+    mappings = re.findall(r"^(\w+)-(\w+) rw.([ps]).*?^Rss: +(\d+)", Path(f"/proc/{pid}/smaps").read_text(), re.MULTILINE | re.DOTALL)
+    with open(f"/proc/{pid}/mem", "rb", buffering=0) as file, open(f"/proc/{pid}/pagemap", "rb", buffering=0) as pagemap:
+
+        def is_touched(address):
+            pagemap.seek(address // mmap.PAGESIZE * 8)
+            return max(memoryview(pagemap.read(CHUNK // mmap.PAGESIZE * 8)).cast("Q")) >= PAGE_IN_USE
+
+        for start, end, sharing, resident in mappings:
+            if not int(resident):
+                continue
+            span = int(start, 16), int(end, 16)
             try:
-                yield from chunks(file, int(start, 16), int(end, 16)) if int(resident) else ()
+                # The allocator reserves far more than it touches. Shared memory can hold data in pages that are not mapped.
+                yield from chunks(file, *span, is_touched) if sharing == "p" else chunks(file, *span)
             except OSError:
                 # It was given back meanwhile, or is the kernel's.
                 continue
@@ -158,7 +188,7 @@ def run(tenfour, wire_encryption, modes):
         assert all(any(known in log for log in logs) for known in (b"DEBUG", b"s3:PutObject")), "all is logged that can be"
         assert not any(b"plain text" in log for log in logs), "no process refuses another, or warns of it"
         places["logs"] = found({**texts, "secret": SECRET.encode()}, logs)
-    heard = list(recorder.heard)
+    heard = recorder.finish()
     assert sum(map(len, heard)) > len(PART), "the shards went over this network"
     places["network"] = found({**texts, "name": NAME.encode(), "secret": SECRET.encode()}, heard)
     return {place: sorted(names) for place, names in places.items() if names}
