@@ -21,9 +21,9 @@ from harness import Cluster, Stopped, check  # noqa: E402
 # Examples and headers of release be64bb09, frozen.
 RELEASED = CLIENT / "tests" / "released" / "be64bb09"
 C = ["cc", "-std=gnu11", "-Wall", "-Wextra", "-Werror", "-g"]
-# The package needs no other.
-OFFLINE = {"GOFLAGS": "-mod=mod", "GOTOOLCHAIN": "local", "GOPROXY": "off", "CC": "cc"}
-CPP = ["c++", "-std=c++20", "-Wall", "-Wextra", "-Werror", "-g"]
+# The package needs no other. GOGC makes Go's tools spend less time on garbage collection.
+OFFLINE = {"GOFLAGS": "-mod=mod", "GOTOOLCHAIN": "local", "GOPROXY": "off", "CC": "cc", "GOGC": "400"}
+CPP = ["c++", "-std=c++20", "-Wall", "-Wextra", "-Werror"]
 
 
 class Sdk:
@@ -175,15 +175,18 @@ def go_package(sdk):
     package = CLIENT / "go"
     assert not sdk.run("gofmt", "-l", ".", folder=package)
     hello = sdk.folder / "hello-go"
+    tests = sdk.folder / "tests-go"
     for build, transports in ({"CGO_ENABLED": "1"}, sdk.addresses), ({"CGO_ENABLED": "0"}, ["http"]):
         environment = {**OFFLINE, **build}
         sdk.run("go", "vet", "./...", folder=package, **environment)
         sdk.run("go", "build", "-o", hello, "./examples/hello", folder=package, **environment)
+        # `go test` would repeat a part of `go vet`, and analyse the standard library again to do so.
+        sdk.run("go", "test", "-vet=off", "-c", "-o", tests, ".", folder=package, **environment)
         for transport in transports:
             address = sdk.addresses[transport]
             told = sdk.run(hello, address)
             assert f"8388608 bytes of step 1, over {transport}" in told, told
-            sdk.run("go", "test", "-count=1", ".", folder=package, TENFOUR_ADDRESS=address, **environment)
+            assert "PASS" in sdk.run(tests, folder=package, TENFOUR_ADDRESS=address)
 
 
 @check

@@ -21,12 +21,11 @@ fn test_binary_dir() -> PathBuf {
 /// environment is missing, panics in CI. Outside CI, prints a skip notice and returns `None`.
 fn venv_python() -> Option<PathBuf> {
     let python_path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/venv/bin/python");
-    let try_import = |modules: &str| {
-        Command::new(&python_path)
-            .args(["-c", &format!("import {modules}")])
-            .output()
-    };
-    if try_import("numpy, boto3").is_ok_and(|output| output.status.success()) {
+    // Finding the modules is much faster than importing them.
+    let script =
+        "from importlib.util import find_spec; assert find_spec('numpy') and find_spec('boto3')";
+    let find_result = Command::new(&python_path).args(["-c", script]).output();
+    if find_result.is_ok_and(|output| output.status.success()) {
         return Some(python_path);
     }
     let skip_reason =
