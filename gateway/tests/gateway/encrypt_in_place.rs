@@ -32,7 +32,7 @@ struct EncryptionFixture {
 
 impl EncryptionFixture {
     async fn start() -> Self {
-        let cluster = Cluster::start(14, 1).await;
+        let cluster = Cluster::start_small().await;
         let keys_config = KeysConfig {
             master_keys: MasterKeys::from_single_key(&DataKey::random()),
             ..KeysConfig::default()
@@ -393,7 +393,7 @@ async fn tags_set_during_encryption_are_preserved() {
         .await;
     // Slow down shard writes, so that the tagging request completes while the object is being
     // encrypted. Tagging writes no shards, so it is not delayed.
-    (0..14).for_each(|node_id| {
+    fixture.cluster.nodes.keys().for_each(|&node_id| {
         fixture
             .cluster
             .set_flush_delay(node_id, Duration::from_millis(300));

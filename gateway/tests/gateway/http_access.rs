@@ -16,7 +16,7 @@ async fn access_control_matches_s3_for_boto3_and_aws_cli() {
     if !scripts::python_has_modules("awscli, boto3") {
         return;
     }
-    let cluster = Cluster::start(14, 1).await;
+    let cluster = Cluster::start_small().await;
     for (access_key, secret_key) in USER_CREDENTIALS {
         let user = User {
             access_key: access_key.into(),

@@ -16,7 +16,7 @@ const USER_CREDENTIALS: [(&str, &str); 2] =
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acls_match_s3_and_new_buckets_use_cluster_defaults() {
-    let cluster = Cluster::start(14, 1).await;
+    let cluster = Cluster::start_small().await;
     for (access_key, secret_key) in USER_CREDENTIALS {
         let user = User {
             access_key: access_key.into(),

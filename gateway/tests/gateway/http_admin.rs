@@ -253,7 +253,7 @@ async fn viewing_cluster_and_draining_node_require_separate_permissions() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn usage_traffic_and_explain_endpoints_report_data_and_reject_bad_input() {
-    let cluster = Cluster::start(14, 1).await;
+    let cluster = Cluster::start_small().await;
     let gateway = cluster.start_gateway().await;
     let (address, server_task) = spawn_http_server(&gateway).await;
     let create_response = TestRequest::new("PUT", "/photos", ROOT_CREDENTIALS)

@@ -23,7 +23,7 @@ async fn run_script_against_cluster(script_name: &str, test_filters: &[&str]) {
     if !scripts::python_has_modules("boto3") {
         return;
     }
-    let cluster = Cluster::start(14, 1).await;
+    let cluster = Cluster::start_small().await;
     cluster
         .run_cluster_command(ClusterCommand::SetTime { now_ms: now_ms() })
         .await;

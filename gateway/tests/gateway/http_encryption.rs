@@ -78,7 +78,7 @@ async fn run_script_with_keys(script_name: &str, python_modules: &str) {
     if !scripts::python_has_modules(python_modules) {
         return;
     }
-    let cluster = Cluster::start(14, 1).await;
+    let cluster = Cluster::start_small().await;
     let user = User {
         access_key: ALICE.0.into(),
         secret_key: ALICE.1.into(),
@@ -133,7 +133,7 @@ async fn allow_alice_kms_actions(address: SocketAddr, actions: &[&str]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restricted_key_requires_policy_permission() {
-    let cluster = Cluster::start(14, 1).await;
+    let cluster = Cluster::start_small().await;
     let user = User {
         access_key: ALICE.0.into(),
         secret_key: ALICE.1.into(),

@@ -126,7 +126,7 @@ async fn send_ok(request: TestRequest, address: SocketAddr) -> TestResponse {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn events_reach_their_target_in_order_despite_outage() {
-    let cluster = Cluster::start(14, 1).await;
+    let cluster = Cluster::start_small().await;
     let mut first_webhook = MockWebhook::start_listening().await;
     let mut second_webhook = MockWebhook::start_listening().await;
     let mut config = cluster.gateway_config();
@@ -321,7 +321,7 @@ async fn events_reach_their_target_in_order_despite_outage() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_notification_configuration_is_rejected() {
-    let cluster = Cluster::start(14, 1).await;
+    let cluster = Cluster::start_small().await;
     let webhook = MockWebhook::start_listening().await;
     let mut config = cluster.gateway_config();
     config.events = EventsConfig {
@@ -390,7 +390,7 @@ async fn invalid_notification_configuration_is_rejected() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn prefix_filters_match_url_encoded_keys_and_events_include_x_amz_id_2() {
-    let cluster = Cluster::start(14, 1).await;
+    let cluster = Cluster::start_small().await;
     let mut first_webhook = MockWebhook::start_listening().await;
     let mut second_webhook = MockWebhook::start_listening().await;
     let mut config = cluster.gateway_config();

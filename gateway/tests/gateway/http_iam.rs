@@ -13,7 +13,7 @@ async fn boto3_and_the_aws_cli_manage_users_groups_roles_and_policies() {
     if !scripts::python_has_modules("awscli, boto3") {
         return;
     }
-    let cluster = Cluster::start(14, 1).await;
+    let cluster = Cluster::start_small().await;
     let gateway = cluster.start_gateway().await;
     let (address, server_task) = spawn_http_server(&gateway).await;
     run_iam_script(address).await;

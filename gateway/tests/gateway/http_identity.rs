@@ -12,7 +12,7 @@ async fn user_quotas_are_enforced_and_retention_changes_require_bypass() {
     if !scripts::python_has_modules("awscli, boto3, rsa") {
         return;
     }
-    let cluster = Cluster::start(14, 1).await;
+    let cluster = Cluster::start_small().await;
     let gateway = cluster.start_gateway().await;
     let (address, server_task) = spawn_http_server(&gateway).await;
     let to_user = |(access_key, display_name): (&str, &str)| User {

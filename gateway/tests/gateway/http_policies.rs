@@ -59,7 +59,7 @@ async fn policy_enforcement_matches_aws_documentation() {
     if !scripts::python_has_modules("awscli, boto3, rsa") {
         return;
     }
-    let cluster = Cluster::start(14, 1).await;
+    let cluster = Cluster::start_small().await;
     for (access_key, secret_key) in [ALICE, ("BOB", "bob-secret-key")] {
         let user = User {
             access_key: access_key.into(),

@@ -17,7 +17,7 @@ async fn bucket_quota_limits_uploads_copies_and_versions() {
     if !scripts::python_has_modules("awscli, boto3") {
         return;
     }
-    let cluster = Cluster::start(14, 1).await;
+    let cluster = Cluster::start_small().await;
     let gateway = cluster.start_gateway().await;
     let (address, server_task) = spawn_http_server(&gateway).await;
 

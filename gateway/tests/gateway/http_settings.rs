@@ -26,7 +26,7 @@ async fn send_ok(request: TestRequest, address: SocketAddr) -> TestResponse {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retention_expires_according_to_cluster_time_and_object_lock_matches_s3() {
-    let cluster = Cluster::start(14, 1).await;
+    let cluster = Cluster::start_small().await;
     let gateway = cluster.start_gateway().await;
     let (address, server_task) = spawn_http_server(&gateway).await;
 

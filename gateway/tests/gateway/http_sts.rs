@@ -131,7 +131,7 @@ async fn wait_for_rejection(client: &Client) -> (Duration, String) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn temporary_credentials_work_over_rdma_until_expired_or_revoked() {
     rdma_front::scale_timeouts();
-    let cluster = Cluster::start(14, 1).await;
+    let cluster = Cluster::start_small().await;
     let gateway = cluster.start_gateway().await;
     let rdma_server = RdmaTestServer::start_with_gateway(gateway.clone()).await;
     let (address, server_task) = spawn_http_server(&gateway).await;
@@ -257,7 +257,7 @@ async fn boto3_and_the_aws_cli_get_temporary_credentials() {
     if !scripts::python_has_modules("awscli, boto3, rsa") {
         return;
     }
-    let cluster = Cluster::start(14, 1).await;
+    let cluster = Cluster::start_small().await;
     let gateway = cluster.start_gateway().await;
     let (address, server_task) = spawn_http_server(&gateway).await;
     run_sts_script(address).await;

@@ -81,7 +81,7 @@ async fn versioning_matches_s3_for_boto3() {
         eprintln!("test skipped: boto3 is not installed for python3 (pip install boto3)");
         return;
     }
-    let cluster = Cluster::start(14, 1).await;
+    let cluster = Cluster::start_small().await;
     let http_gateway = HttpGateway::start_on_cluster(&cluster).await;
     let mut command = tokio::process::Command::new("python3");
     command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/s3_versions.py"));
@@ -111,7 +111,7 @@ async fn versioning_matches_s3_for_boto3() {
 /// Each check needs a new bucket, because a request to the second gateway refreshes its cache.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn versioning_applies_despite_stale_bucket_settings_cache() {
-    let cluster = Cluster::start(14, 1).await;
+    let cluster = Cluster::start_small().await;
     let first_gateway = HttpGateway::start_on_cluster(&cluster).await;
     let second_gateway = HttpGateway::start_on_cluster(&cluster).await;
     let versioning_xml =

@@ -46,7 +46,7 @@ async fn lifecycle_rules_expire_objects_for_boto3() {
         eprintln!("test skipped: boto3 is not installed for python3 (pip install boto3)");
         return;
     }
-    let cluster = Cluster::start(14, 1).await;
+    let cluster = Cluster::start_small().await;
     let object_lock_settings = BucketSettings {
         versioning: Versioning::Enabled,
         object_lock: Some(ObjectLock::default()),
@@ -140,7 +140,7 @@ async fn wait_for_scan_to_finish(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lifecycle_scan_resumes_from_another_gateways_checkpoint() {
-    let cluster = Cluster::start(14, 1).await;
+    let cluster = Cluster::start_small().await;
     let gateway = start_short_day_gateway(&cluster).await;
     let config = gateway.metadata().refresh_config().await.unwrap();
     let bucket = config.buckets[&BucketName::new("bucket").unwrap()].id;

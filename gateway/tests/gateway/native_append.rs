@@ -38,7 +38,7 @@ const PROMPT: Duration = Duration::from_millis(WAIT_MS_MAX * 3 / 4);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sdk_appends_and_follows_over_every_transport() {
-    let cluster = Cluster::start(14, 1).await;
+    let cluster = Cluster::start_small().await;
     let mut config = cluster.gateway_config();
     config.keys.master_keys = MasterKeys::from_single_key(&DataKey::random());
     let gateway = cluster.start_gateway_with(config).await;

@@ -331,7 +331,7 @@ async fn baseline_reserved_bytes(fixture: &ClusterFixture) -> usize {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn conditions_checksums_and_headers_match_s3() {
-    let fixture = ClusterFixture::start().await;
+    let fixture = ClusterFixture::start_with_nodes(4).await;
     let client = fixture.connect_client(Provider::Shm).await;
     let body = buffer_from_bytes(&client, b"hello world").await;
     let crc32_checksum = Checksum {
@@ -513,7 +513,7 @@ async fn conditions_checksums_and_headers_match_s3() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn long_listings_and_part_lists_span_several_messages() {
-    let fixture = ClusterFixture::start().await;
+    let fixture = ClusterFixture::start_with_nodes(4).await;
     let clients = [
         fixture.connect_client(Provider::Shm).await,
         fixture.connect_client(Provider::Tcp).await,
@@ -731,7 +731,7 @@ async fn long_listings_and_part_lists_span_several_messages() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn calls_fall_back_to_http_without_rdma() {
-    let fixture = ClusterFixture::start().await;
+    let fixture = ClusterFixture::start_with_nodes(4).await;
     let mut config = ClientConfig::new(ROOT_CREDENTIALS.0, ROOT_CREDENTIALS.1);
     config.endpoints = vec!["tcp:127.0.0.1:1".parse().unwrap()];
     assert!(
@@ -996,7 +996,7 @@ async fn start_corrupting_proxy(server_address: SocketAddr) -> SocketAddr {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn corruption_in_transit_over_http_is_detected() {
-    let fixture = ClusterFixture::start().await;
+    let fixture = ClusterFixture::start_with_nodes(4).await;
     let mut config = ClientConfig::new(ROOT_CREDENTIALS.0, ROOT_CREDENTIALS.1);
     config.fallback_http = Some(format!(
         "http://{}",
@@ -1037,7 +1037,7 @@ async fn corruption_in_transit_over_http_is_detected() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn disabled_user_is_disconnected_and_reconnects_once_enabled() {
-    let fixture = ClusterFixture::start().await;
+    let fixture = ClusterFixture::start_with_nodes(4).await;
     let alice_user = |is_enabled| User {
         access_key: "alice".into(),
         secret_key: "alice-secret".into(),

@@ -77,7 +77,7 @@ fn error_code_or_message<T>(result: Result<T, Error>) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn objects_and_parts_need_their_customer_key_over_rdma_and_http() {
-    let cluster = Cluster::start(14, 1).await;
+    let cluster = Cluster::start_small().await;
     let encryption = EncryptionSettings {
         allow_sse_c_over_http: true,
         ..EncryptionSettings::default()
@@ -419,7 +419,7 @@ async fn policies_can_require_encrypted_connection_and_customer_key() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn fast_etag_is_given_only_to_requests_that_ask_for_it() {
-    let cluster = Cluster::start(14, 1).await;
+    let cluster = Cluster::start_small().await;
     let rdma_server =
         RdmaTestServer::start_with_gateway(cluster.start_gateway_without_hedging().await).await;
     for provider in PROVIDERS {

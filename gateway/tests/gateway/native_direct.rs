@@ -195,7 +195,7 @@ impl DirectReadFixture {
 }
 
 fn is_unwritten(bytes: &[u8]) -> bool {
-    bytes.iter().all(|byte| *byte == UNWRITTEN_BYTE)
+    bytes == vec![UNWRITTEN_BYTE; bytes.len()]
 }
 
 fn load_counter(counter: &AtomicU64) -> usize {

@@ -39,7 +39,7 @@ async fn put_lifecycle_rules(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_lifecycle_configs_do_not_block_policy_changes() {
-    let cluster = Cluster::start(14, 1).await;
+    let cluster = Cluster::start_small().await;
     let [access_key, secret_key, display_name] =
         [TEAM_CREDENTIALS.0, TEAM_CREDENTIALS.1, TEAM_CREDENTIALS.0].map(str::to_owned);
     let user = User {

@@ -489,14 +489,12 @@ async fn small_encrypted_and_unencrypted_objects_share_stripes() {
 /// Counts the occurrences of `text` on the nodes' disks. Calls the mock disk's `corrupt_file` only
 /// to access each file's bytes, and changes nothing.
 fn count_occurrences_on_disks(cluster: &Cluster, text: &[u8]) -> usize {
+    let finder = memchr::memmem::Finder::new(text);
     let mut occurrence_count = 0;
     for disk in cluster.disks.values() {
         for file_name in disk.file_names() {
             disk.corrupt_file(&file_name, |bytes| {
-                occurrence_count += bytes
-                    .windows(text.len())
-                    .filter(|window| *window == text)
-                    .count();
+                occurrence_count += finder.find_iter(bytes).count();
             });
         }
     }
@@ -515,13 +513,13 @@ async fn node_disks_hold_no_plaintext() {
             &gateway,
             key,
             &data_key,
-            &[secret_text.iter().copied().cycle().take(size).collect()],
+            &[secret_text.repeat(size / secret_text.len() + 1)[..size].to_vec()],
         )
         .await;
         put(
             &gateway,
             "plain",
-            public_text.iter().copied().cycle().take(size).collect(),
+            public_text.repeat(size / public_text.len() + 1)[..size].to_vec(),
         )
         .await
         .unwrap();

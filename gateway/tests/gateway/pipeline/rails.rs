@@ -8,13 +8,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tenfour_gateway::Gateway;
 use tenfour_rdma::{Endpoint, Fabric, Provider};
-use tokio::io::copy_bidirectional;
+use tokio::io::copy_bidirectional_with_sizes;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 const NODE_COUNT: u32 = 14;
 const BODY_BYTES: usize = 3 << 20;
+const RELAY_BYTES: usize = 256 << 10;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum LinkState {
@@ -78,11 +79,14 @@ async fn relay_connection(
     let Ok(mut node_stream) = TcpStream::connect(node_address).await else {
         return;
     };
+    for stream in [&gateway_stream, &node_stream] {
+        let _ = stream.set_nodelay(true);
+    }
     connection_count.fetch_add(1, Ordering::Relaxed);
     tokio::select! {
         biased;
         _ = state_rx.wait_for(|state_rx| *state_rx != LinkState::Up) => {}
-        _ = copy_bidirectional(&mut gateway_stream, &mut node_stream) => {}
+        _ = copy_bidirectional_with_sizes(&mut gateway_stream, &mut node_stream, RELAY_BYTES, RELAY_BYTES) => {}
     }
     // Keep both ends open for as long as the link is silent.
     let _ = state_rx.wait_for(|state| *state != LinkState::Silent).await;

@@ -66,6 +66,12 @@ impl Cluster {
         .await
     }
 
+    /// Starts the smallest cluster that spreads 10+4 stripes over its nodes, for tests in which no
+    /// node fails.
+    pub async fn start_small() -> Self {
+        Self::start(4, 1).await
+    }
+
     /// Starts nodes with two disks each: node 7 has disks 7 and 107.
     pub async fn start_with_two_disks_each(node_count: u32) -> Self {
         Self::start_with_options(node_count, 1, 2, |_| {}, |_, endpoints| endpoints).await
@@ -370,15 +376,12 @@ impl Authorize for AllowAll {
 
 /// Returns pseudo-random bytes determined by `seed`.
 pub fn pseudo_random_bytes(seed: u64, len: usize) -> Vec<u8> {
-    let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
-    let mut bytes = Vec::with_capacity(len + 8);
-    while bytes.len() < len {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        bytes.extend_from_slice(&state.to_le_bytes());
-    }
-    bytes.truncate(len);
+    // Test code is not optimized, so leave the work to a library.
+    let mut bytes = vec![0; len];
+    blake3::Hasher::new()
+        .update(&seed.to_le_bytes())
+        .finalize_xof()
+        .fill(&mut bytes);
     bytes
 }
 

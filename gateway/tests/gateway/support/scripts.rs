@@ -8,10 +8,14 @@ use tokio::time::timeout;
 /// should skip its test. If the environment variable `CI` is set, a missing module causes a panic
 /// instead.
 pub fn python_has_modules(modules: &str) -> bool {
-    let import_result = Command::new("python3")
-        .args(["-c", &format!("import {modules}")])
+    // Finding the modules is much faster than importing them.
+    let script =
+        "import importlib.util, sys; assert all(map(importlib.util.find_spec, sys.argv[1:]))";
+    let find_result = Command::new("python3")
+        .args(["-c", script])
+        .args(modules.split(',').map(str::trim))
         .output();
-    let has_modules = import_result.is_ok_and(|output| output.status.success());
+    let has_modules = find_result.is_ok_and(|output| output.status.success());
     if !has_modules {
         assert!(
             std::env::var_os("CI").is_none(),
