@@ -21,7 +21,10 @@ Requests = dict[str, tuple[str, dict[str, Any]]]
 def connect(service: str, endpoint: str, access_key: str, secret_key: str) -> Any:
     # MinIO may close the connection after it has denied a request with a body.
     config = Config(retries={"total_max_attempts": 4}, read_timeout=60)
-    return SESSION.client(service, "us-east-1", endpoint_url=endpoint, aws_access_key_id=access_key, aws_secret_access_key=secret_key, config=config)
+    client = SESSION.client(service, "us-east-1", endpoint_url=endpoint, aws_access_key_id=access_key, aws_secret_access_key=secret_key, config=config)
+    # Reconnect at once, where boto3 would sleep for up to a second.
+    client.meta.events.register_first("needs-retry.s3", lambda attempts, caught_exception, **_: 0 if caught_exception and attempts == 1 else None)
+    return client
 
 
 def prepare(root: Any) -> Requests:

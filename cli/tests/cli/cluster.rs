@@ -163,7 +163,7 @@ fn data_survives_restart() {
 #[test]
 fn two_gateways_see_each_others_writes_immediately() {
     let temp_dir = TestDirectory::new();
-    let cluster = TestCluster::start(&temp_dir, 2, &[]);
+    let cluster = TestCluster::start(&temp_dir, 2, &["--nodes", "4"]);
     block_on(async {
         let clients = [cluster.client(0, "shared"), cluster.client(1, "shared")];
         clients[0]
@@ -199,7 +199,7 @@ fn unmodified_s3_clients_work() {
         return;
     };
     let temp_dir = TestDirectory::new();
-    let cluster = TestCluster::start(&temp_dir, 1, &[]);
+    let cluster = TestCluster::start(&temp_dir, 1, &["--nodes", "4"]);
     let boto3_script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../gateway/tests/s3_clients.py");
     let credentials = &cluster.credentials;
     let endpoint = &cluster.endpoints[0];

@@ -462,7 +462,7 @@ fn wait_for_log_text(log_path: &Path, expected_text: &str) -> String {
 #[test]
 fn wiped_replica_rejoins_so_metadata_survives_another_replica_failure() {
     let temp_dir = TestDirectory::new();
-    let cluster = TestCluster::start(&temp_dir, 1, &[]);
+    let cluster = TestCluster::start(&temp_dir, 1, &["--nodes", "4"]);
     let client = cluster.client(0, "metadata");
     let content = Pattern::new(3, 70_000);
     block_on(async {
@@ -527,7 +527,7 @@ fn corrupt_segments(disk_dir: &Path) -> usize {
             .expect("failed to open the segment for writing");
         let every_third_block = segment_bytes.chunks(4096).enumerate().skip(2).step_by(3);
         for (block_index, block) in
-            every_third_block.filter(|(_, block)| block.iter().any(|byte| *byte != 0))
+            every_third_block.filter(|(_, block)| **block != [0; 4096][..block.len()])
         {
             let offset_in_block = block_index % 4096;
             let bit_index = block_index % 8;

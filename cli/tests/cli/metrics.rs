@@ -203,7 +203,8 @@ fn referenced_metric_names() -> BTreeSet<String> {
 #[test]
 fn gateway_exports_dashboard_metrics_traces_and_json_logs() {
     let temp_dir = TestDirectory::new();
-    let cluster = TestCluster::start(&temp_dir, 1, &[]);
+    // One of the metrics needs a backup. The first is taken after a tenth of this interval.
+    let cluster = TestCluster::start(&temp_dir, 1, &["--metadata-backup-every", "30s"]);
     let (collector_url, trace_receiver) = start_mock_collector();
     let mut gateway_config: GatewayFile =
         config::read_toml_file(&cluster.data_dir.join("gateway-1/config.toml"))

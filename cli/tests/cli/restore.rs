@@ -405,7 +405,7 @@ fn metadata_is_restored_from_disks_after_total_loss() {
 #[test]
 fn bootstrap_requires_empty_nodes() {
     let test_dir = TestDirectory::new();
-    let cluster = TestCluster::start(&test_dir, 1, &[]);
+    let cluster = TestCluster::start(&test_dir, 1, &["--nodes", "4"]);
     let data_dir = cluster.data_dir.clone();
     let wait_until = |awaited_state: &str, is_done: &dyn Fn() -> bool| {
         let started_at = Instant::now();
@@ -464,11 +464,11 @@ fn bootstrap_requires_empty_nodes() {
 
     // Delete the metadata and all node directories. With empty nodes, a new bootstrap must succeed.
     remove_metadata();
-    for node_number in 1..=14 {
+    for node_number in 1..=4 {
         fs::remove_dir_all(data_dir.join(format!("node-{node_number:02}")))
             .expect("failed to remove the node's directory");
     }
-    let cluster = TestCluster::start(&test_dir, 1, &[]);
+    let cluster = TestCluster::start(&test_dir, 1, &["--nodes", "4"]);
     block_on(async {
         cluster
             .client(0, "first")

@@ -285,7 +285,7 @@ fn drain_replication_queue(cluster: &TestCluster, queued_versions: &[(String, St
 #[test]
 fn metadata_group_move_survives_leader_kills() {
     let test_dir = TestDirectory::new();
-    let cluster = TestCluster::start(&test_dir, 2, &[]);
+    let cluster = TestCluster::start(&test_dir, 2, &["--nodes", "4"]);
     let _learner = start_learner_replica(&test_dir, &cluster);
     let run_move_group =
         |move_args: &[&str]| run_tenfour(&cluster, &[&["admin", "move-group"], move_args].concat());
@@ -361,7 +361,7 @@ fn metadata_group_move_survives_leader_kills() {
 #[test]
 fn metadata_group_split_survives_leader_kills() {
     let test_dir = TestDirectory::new();
-    let cluster = TestCluster::start(&test_dir, 2, &[]);
+    let cluster = TestCluster::start(&test_dir, 2, &["--nodes", "4"]);
     let (_, output) = run_tenfour(&cluster, &["admin", "split-group"]);
     assert!(
         output.contains("key slots")

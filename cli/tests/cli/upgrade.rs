@@ -601,12 +601,15 @@ fn cluster_keeps_serving_during_upgrade_from_d580d240_and_rollback() {
     std::fs::write(&launcher_path, launcher_script).expect("failed to write the launcher script");
     std::fs::set_permissions(&launcher_path, std::fs::Permissions::from_mode(0o755))
         .expect("failed to make the launcher script executable");
-    let env_vars = [(
-        "TENFOUR_LAUNCHER",
-        launcher_path
-            .to_str()
-            .expect("the launcher's path should be UTF-8"),
-    )];
+    let env_vars = [
+        (
+            "TENFOUR_LAUNCHER",
+            launcher_path
+                .to_str()
+                .expect("the launcher's path should be UTF-8"),
+        ),
+        ("TENFOUR__GATEWAY__DRAIN", "1s"),
+    ];
     let rdma_address = format!("127.0.0.1:{}", first_free_port(2));
     let up_args = ["--nodes", "5", "--rdma", &rdma_address];
     let cluster = TestCluster::try_start(&test_dir, 2, &up_args, &env_vars)
