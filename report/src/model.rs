@@ -169,10 +169,8 @@ impl ClusterHealth {
             )
             .await;
             if !health.unavailable_groups.is_empty() {
-                (
-                    stripe_redundancy.has_scanned_all_misplaced,
-                    stripe_redundancy.has_exact_counts,
-                ) = (false, false);
+                stripe_redundancy.has_scanned_all_misplaced = false;
+                stripe_redundancy.has_exact_counts = false;
             }
             Ok(health.with_stripe_redundancy(stripe_redundancy))
         })

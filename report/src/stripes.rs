@@ -1,8 +1,4 @@
 //! Scans the stripe table for operator tools, to list all stripes or to count the degraded ones.
-//!
-//! The stripe table has one row per erasure-coded stripe, and is divided among the metadata Raft
-//! groups. A shard is *misplaced* if it is not on its assigned disk. The row then has an
-//! *override*, which says where the shard is.
 
 use crate::ReportError;
 use std::time::Duration;
@@ -20,21 +16,23 @@ const ROWS_PER_QUERY: u32 = STRIPES_MAX as u32;
 /// Time after which `fetch_stored_bytes` stops scanning and returns a partial sum.
 const STORED_BYTES_SCAN_TIMEOUT: Duration = Duration::from_secs(20);
 
+fn all_stripes_query(after: Option<StripeId>) -> IndexQuery {
+    let limit = ROWS_PER_QUERY;
+    IndexQuery::Stripes { after, limit }
+}
+
+fn misplaced_query(after: Option<StripeId>) -> IndexQuery {
+    let limit = ROWS_PER_QUERY;
+    IndexQuery::StripesWithOverrides { after, limit }
+}
+
 /// Returns all stripes in id order. After a metadata group has been split in two, a stripe may have
 /// a row in both groups. Such rows are merged by adding their `live_bytes`.
 pub async fn fetch_all_stripes(metadata: &Metadata) -> Result<Vec<StripeRow>, ReportError> {
     let mut rows = Vec::new();
     for group in metadata.index_groups() {
         let mut cursor = None;
-        while let Some(page) = fetch_stripe_page(
-            metadata,
-            group,
-            IndexQuery::Stripes {
-                after: cursor,
-                limit: ROWS_PER_QUERY,
-            },
-        )
-        .await?
+        while let Some(page) = fetch_stripe_page(metadata, group, all_stripes_query(cursor)).await?
         {
             cursor = page.last().map(|row| row.id);
             rows.extend(page);
@@ -57,15 +55,7 @@ pub async fn fetch_stored_bytes(metadata: &Metadata) -> Result<u64, ReportError>
     let deadline = Instant::now() + STORED_BYTES_SCAN_TIMEOUT.scaled();
     for group in metadata.index_groups() {
         let mut cursor = None;
-        while let Some(rows) = fetch_stripe_page(
-            metadata,
-            group,
-            IndexQuery::Stripes {
-                after: cursor,
-                limit: ROWS_PER_QUERY,
-            },
-        )
-        .await?
+        while let Some(rows) = fetch_stripe_page(metadata, group, all_stripes_query(cursor)).await?
         {
             cursor = rows.last().map(|row| row.id);
             total_bytes += rows.iter().map(|row| row.disk_bytes() as u64).sum::<u64>();
@@ -87,15 +77,8 @@ pub async fn count_misplaced_shards(
         let groups = metadata.index_groups();
         for group in &groups {
             let mut cursor = None;
-            while let Some(rows) = fetch_stripe_page(
-                metadata,
-                *group,
-                IndexQuery::StripesWithOverrides {
-                    after: cursor,
-                    limit: ROWS_PER_QUERY,
-                },
-            )
-            .await?
+            while let Some(rows) =
+                fetch_stripe_page(metadata, *group, misplaced_query(cursor)).await?
             {
                 cursor = rows.last().map(|row| row.id);
                 let misplaced_shards = rows.iter().flat_map(|row| &row.overrides);
@@ -174,10 +157,6 @@ impl StripeRedundancy {
         misplaced_scan_timeout: Duration,
         full_scan_timeout: Duration,
     ) -> Self {
-        let misplaced_query = |cursor| IndexQuery::StripesWithOverrides {
-            after: cursor,
-            limit: ROWS_PER_QUERY,
-        };
         let misplaced_scan = Self::run_pass(
             metadata,
             map,
@@ -195,10 +174,6 @@ impl StripeRedundancy {
                 ..misplaced_scan
             };
         }
-        let all_stripes_query = |cursor| IndexQuery::Stripes {
-            after: cursor,
-            limit: ROWS_PER_QUERY,
-        };
         let full_scan = Self::run_pass(
             metadata,
             map,

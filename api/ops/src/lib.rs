@@ -5,10 +5,6 @@
 //! Start with [`Backend`], the interface between the front ends and the data path. [`transfer`] has
 //! the types used in that interface, and [`requester`] authorizes requests.
 //!
-//! Metadata is stored in Raft groups, called metadata groups. Group 0 holds the cluster
-//! configuration (buckets and users). The other groups, called index groups, hold the objects'
-//! metadata.
-//!
 //! Invariant: a result is never authorized against an older configuration than the one in effect
 //! when the result was produced. A command or query is therefore authorized again whenever its
 //! response reveals a newer configuration. [`Backend`] does this for requests to the index groups.

@@ -77,7 +77,7 @@ pub struct NotificationRules(pub Vec<NotificationRule>);
 pub struct NotificationRule {
     /// Unique within the bucket.
     pub id: String,
-    /// The event target's ARN, as built by [`event_target_arn`].
+    /// The event target's ARN, `arn:tenfour:sqs::NAME:KIND`. The SQS format allows any name.
     pub arn: String,
     /// Event names. A trailing `*` matches a whole category.
     pub events: Vec<String>,
@@ -107,12 +107,6 @@ pub enum RuleError {
     FilterTooLong,
     #[error("A bucket can have at most 100 notification configurations")]
     TooManyRules,
-}
-
-/// Returns an event target's ARN. The ARN has the format of an SQS queue ARN, because that format
-/// allows any name. `target_kind` is the target's type, such as `webhook` or `nats`.
-pub fn event_target_arn(target_name: &str, target_kind: &str) -> String {
-    format!("arn:tenfour:sqs::{target_name}:{target_kind}")
 }
 
 /// Returns the event target's name and kind, ignoring the ARN's region.
@@ -265,7 +259,7 @@ mod tests {
         let non_empty = |text: &str| (!text.is_empty()).then(|| text.to_owned());
         NotificationRule {
             id: id.into(),
-            arn: event_target_arn("audit", "webhook"),
+            arn: "arn:tenfour:sqs::audit:webhook".to_owned(),
             events: events.iter().copied().map(str::to_owned).collect(),
             prefix: non_empty(prefix),
             suffix: non_empty(suffix),
@@ -371,7 +365,7 @@ mod tests {
     #[test]
     fn targets_use_queue_arns() {
         assert_eq!(
-            parse_event_target_arn(&event_target_arn("audit", "nats")),
+            parse_event_target_arn("arn:tenfour:sqs::audit:nats"),
             Some(("audit", "nats"))
         );
         assert_eq!(

@@ -23,16 +23,16 @@ use crate::store::{GroupArchive, LogStore, REJOIN_HELP};
 use bytes::Bytes;
 use openraft::error::{Fatal, RaftError};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
-use openraft::{Config, ConfigError, ServerState, SnapshotPolicy};
+use openraft::{Config, ConfigError, Membership, ServerState, SnapshotPolicy};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
+use tenfour_metadata_client::jobs::BackgroundTask;
 use tenfour_types::bugs::{Bug, RAFT_PANIC_FILE, is_planted};
 use tenfour_types::metrics::{Histogram, HistogramSnapshot};
 use tenfour_types::{MetaGroupId, Scaled};
 use tokio::sync::{Mutex, mpsc, oneshot};
-use tokio::task::JoinHandle;
 
 /// Capacity of the command queue, and of the read queue. Further requests are rejected as busy.
 const QUEUE_CAPACITY: usize = 4096;
@@ -87,7 +87,7 @@ pub(crate) struct RaftGroup {
     command_queue: mpsc::Sender<(Bytes, ReplyTo)>,
     read_queue: mpsc::Sender<(ReadQuery, ReadReplyTo)>,
     commit_latency: Arc<Histogram>,
-    tasks: Vec<JoinHandle<()>>,
+    tasks: Vec<BackgroundTask>,
     /// If no majority has acknowledged this leader for this long, another replica may have been
     /// elected.
     quorum_timeout: Duration,
@@ -154,15 +154,15 @@ impl RaftGroup {
             cluster_query_handler,
         };
         let tasks = vec![
-            tokio::spawn(proposer.run(command_receiver)),
-            tokio::spawn(read_server.run(read_receiver)),
-            tokio::spawn(poll_peer_logs(
+            BackgroundTask::spawn(proposer.run(command_receiver)),
+            BackgroundTask::spawn(read_server.run(read_receiver)),
+            BackgroundTask::spawn(poll_peer_logs(
                 raft.clone(),
                 Arc::clone(&network),
                 replica_id,
                 timing,
             )),
-            tokio::spawn(election::run_elections(
+            BackgroundTask::spawn(election::run_elections(
                 raft.clone(),
                 timing,
                 Arc::clone(&network),
@@ -229,6 +229,12 @@ impl RaftGroup {
             outbox.enqueue(|out| RequestError::Busy.write_frame(out, request_id, self.id.0));
             outbox.schedule_flush();
         }
+    }
+
+    /// Returns the newest membership in this replica's log, which may not be committed yet.
+    pub(crate) fn membership(&self) -> Membership<u64, Replica> {
+        let metrics = self.raft.metrics();
+        metrics.borrow().membership_config.membership().clone()
     }
 
     /// Returns the id of the leader, as far as this replica knows.
@@ -405,7 +411,8 @@ impl RaftGroup {
         let failure = self.liveness.failure_reason();
         // Tasks exit only when the group stops, or on a panic.
         let has_task_exited = || {
-            self.tasks.iter().any(JoinHandle::is_finished) && !is_planted(Bug::DeadRaftCoreIgnored)
+            self.tasks.iter().any(BackgroundTask::is_finished)
+                && !is_planted(Bug::DeadRaftCoreIgnored)
         };
         let task_exit_error =
             || has_task_exited().then(|| "a background task exited unexpectedly".to_owned());
@@ -505,19 +512,8 @@ impl RaftGroup {
     }
 
     pub(crate) async fn stop(&self) {
-        self.abort_tasks();
+        self.tasks.iter().for_each(BackgroundTask::abort);
         let _ = self.raft.shutdown().await;
-    }
-
-    fn abort_tasks(&self) {
-        self.tasks.iter().for_each(JoinHandle::abort);
-    }
-}
-
-impl Drop for RaftGroup {
-    /// Aborts the tasks, whose `Raft` handles would otherwise keep openraft's core running.
-    fn drop(&mut self) {
-        self.abort_tasks();
     }
 }
 

@@ -11,10 +11,10 @@
 use crate::raft::network::GroupLiveness;
 use crate::raft::reply::{enqueue_cluster_read_response, enqueue_response, mark_for_flush};
 use crate::raft::{ReadReplyTo, RequestError, StateMachine};
-use crate::raft_types::{Raft, Replica};
+use crate::raft_types::Raft;
 use crate::state::query_object_group;
 use crate::table::{Table, TableError};
-use openraft::error::{CheckIsLeaderError, ForwardToLeader, RaftError};
+use openraft::error::{CheckIsLeaderError, RaftError};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::api::index::VersionedIndexResponse;
@@ -129,7 +129,7 @@ async fn confirm_and_dispatch(
         match tokio::time::timeout(ROUND_TIMEOUT.scaled(), confirm_future).await {
             Ok(Ok(())) => executor.dispatch(reads, background_sender),
             Ok(Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(forward)))) => {
-                executor.reject_reads(reads, &redirect_error(forward));
+                executor.reject_reads(reads, &RequestError::redirect(forward));
             }
             // No majority confirmed the leadership in time, so another replica may be the leader.
             _ => executor.reject_reads(reads, &RequestError::NotLeader(None)),
@@ -273,14 +273,6 @@ impl ReadExecutor {
 enum ReadResponse {
     Index(VersionedIndexResponse),
     Cluster(ClusterResponse),
-}
-
-fn redirect_error(forward_to_leader: ForwardToLeader<u64, Replica>) -> RequestError {
-    let address = forward_to_leader
-        .leader_node
-        .map(|node| node.address)
-        .unwrap_or_default();
-    RequestError::NotLeader(forward_to_leader.leader_id.map(|id| (id, address)))
 }
 
 #[cfg(test)]

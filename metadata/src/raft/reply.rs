@@ -4,6 +4,8 @@
 //! Responses are only queued here, so that the caller can send many of them with one flush per
 //! connection. Every accepted request gets exactly one response while its connection is open.
 
+use crate::raft_types::Replica;
+use openraft::error::ForwardToLeader;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use tenfour_metadata_client::api::{ClusterReply, IndexReply};
@@ -27,6 +29,15 @@ pub(crate) enum RequestError {
 }
 
 impl RequestError {
+    pub(crate) fn redirect(forward: ForwardToLeader<u64, Replica>) -> Self {
+        let address = forward.leader_node.map(|node| node.address);
+        Self::NotLeader(
+            forward
+                .leader_id
+                .map(|id| (id, address.unwrap_or_default())),
+        )
+    }
+
     /// Returns the error for a response that exceeds the maximum message size.
     pub(crate) fn response_too_large() -> Self {
         Self::Rejected("the metadata response exceeds the maximum message size".to_owned())

@@ -140,14 +140,7 @@ pub(super) async fn monitor_feature_levels(core: Arc<ReplicaCore>) {
         {
             continue;
         }
-        let membership = core
-            .cluster_group()
-            .raft
-            .metrics()
-            .borrow()
-            .membership_config
-            .membership()
-            .clone();
+        let membership = core.cluster_group().membership();
         let levels_by_replica = fetch_replica_levels(&core, membership.nodes()).await;
         let older_client_count = core
             .cluster_state

@@ -638,7 +638,8 @@ mod tests {
         #[test]
         fn upload_keys_sort_by_object_key_and_round_trip(first_name in "[\\x00-\\x02a/é]{0,6}", second_name in "[\\x00-\\x02a/é]{0,6}", first_sequence: u64, second_sequence: u64) {
             let id = |sequence| UploadId(CommandId { lease: LeaseId(1), sequence });
-            let (first_key, second_key) = (upload(0, BucketId(7), &first_name, id(first_sequence)), upload(0, BucketId(7), &second_name, id(second_sequence)));
+            let first_key = upload(0, BucketId(7), &first_name, id(first_sequence));
+            let second_key = upload(0, BucketId(7), &second_name, id(second_sequence));
             prop_assert_eq!((first_name.as_bytes(), first_sequence).cmp(&(second_name.as_bytes(), second_sequence)), first_key.cmp(&second_key));
             prop_assert_eq!(parse_upload(&first_key), Some((first_name.clone(), id(first_sequence))));
             prop_assert_eq!(second_name.starts_with(&first_name), second_key.starts_with(&uploads_of_prefix(0, BucketId(7), &first_name)));

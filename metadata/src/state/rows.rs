@@ -334,6 +334,27 @@ pub(super) fn scan_prefix(
     })
 }
 
+/// Returns the first `limit` keys that begin with `prefix`.
+pub(super) fn first_keys(
+    table: &dyn Table,
+    space: Space,
+    prefix: &[u8],
+    limit: usize,
+) -> Result<Vec<Vec<u8>>, TableError> {
+    let mut row_keys = Vec::new();
+    if limit > 0 {
+        scan_prefix(table, space, prefix, prefix, &mut |key, _| {
+            row_keys.push(key.to_vec());
+            Ok(if row_keys.len() < limit {
+                ScanControl::Continue
+            } else {
+                ScanControl::Stop
+            })
+        })?;
+    }
+    Ok(row_keys)
+}
+
 impl GroupHead {
     pub(super) fn load(table: &dyn Table) -> Result<Self, TableError> {
         Ok(get(table, Space::State, &keys::state(keys::tag::GROUP_HEAD))?.unwrap_or_default())

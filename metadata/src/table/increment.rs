@@ -112,12 +112,14 @@ mod tests {
             let mut backup_indexes: Vec<u64> = backup_points.into_iter().map(|point| point.index(commits.len()) as u64 + 1).collect();
             backup_indexes.push(commits.len() as u64);
             backup_indexes.sort_unstable();
-            let (restored_store, mut last_backup_index) = (MemoryStore::new(), None);
+            let restored_store = MemoryStore::new();
+            let mut last_backup_index = None;
             for (entry, rows) in (1..).zip(&commits) {
                 let changes = store.read(|table| {
                     let mut overlay = Overlay::new(table);
                     for (space, key, value) in rows {
-                        let (space, key) = (Space::ALL[*space], vec![7, *key]);
+                        let space = Space::ALL[*space];
+                        let key = vec![7, *key];
                         match value {
                             Some(value) => overlay.put(space, key, vec![*value; 20]),
                             None => overlay.remove(space, &key),

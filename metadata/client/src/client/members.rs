@@ -1,7 +1,4 @@
 //! Functions for operators: the status of the metadata replicas, and Raft membership changes.
-//!
-//! Each replica takes part in several Raft groups. A *link* is a connection to one replica that
-//! reconnects on demand.
 
 use crate::client::{GroupStatus, Metadata, MetadataError, MetadataStatus, ReplicaStatus};
 use crate::net::{

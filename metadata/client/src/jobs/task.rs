@@ -16,6 +16,10 @@ impl<T: Send + 'static> BackgroundTask<T> {
         (&mut self.0).await
     }
 
+    pub fn abort(&self) {
+        self.0.abort();
+    }
+
     pub fn is_finished(&self) -> bool {
         self.0.is_finished()
     }

@@ -1,7 +1,5 @@
 //! Requests for Raft group membership and for backup exports. Unlike most requests, these are not
 //! state machine commands or queries.
-//!
-//! Group 0 holds the cluster configuration; the other metadata groups hold objects.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;

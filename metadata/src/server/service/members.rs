@@ -36,10 +36,9 @@ const CONFIRM_LEADERSHIP_TIMEOUT: Duration = Duration::from_millis(1500);
 type MembershipChangeError = RaftError<u64, ClientWriteError<u64, Replica>>;
 
 fn members_with_addresses(group: &RaftGroup) -> Vec<(u64, String)> {
-    let metrics = group.raft.metrics();
-    let metrics = metrics.borrow();
-    let members = metrics.membership_config.membership().nodes();
-    members
+    group
+        .membership()
+        .nodes()
         .map(|(id, replica)| (*id, replica.address.clone()))
         .collect()
 }
@@ -55,14 +54,7 @@ fn membership_log_id(group: &RaftGroup) -> (u64, u64) {
 /// interrupted one, Raft is in joint consensus. This function then returns the old set, followed by
 /// the new one.
 fn current_voter_sets(group: &RaftGroup) -> Vec<BTreeSet<u64>> {
-    group
-        .raft
-        .metrics()
-        .borrow()
-        .membership_config
-        .membership()
-        .get_joint_config()
-        .clone()
+    group.membership().get_joint_config().clone()
 }
 
 /// Returns the voters that result from adding `added_voter_id` and removing `removed_ids`.
@@ -227,11 +219,7 @@ async fn apply_membership_change(
     };
     result.map_err(|error| match error {
         RaftError::APIError(ClientWriteError::ForwardToLeader(forward)) => {
-            let address = forward
-                .leader_node
-                .map(|node| node.address)
-                .unwrap_or_default();
-            RequestError::NotLeader(forward.leader_id.map(|id| (id, address)))
+            RequestError::redirect(forward)
         }
         RaftError::APIError(error) => RequestError::Rejected(error.to_string()),
         RaftError::Fatal(_) => RequestError::OutcomeUnknown,
@@ -294,14 +282,7 @@ async fn set_voters_remove_learners(
 ) -> Result<(), MembershipChangeError> {
     let _guard = lock_membership(core, group).await;
     change_members(group, voter_ids).await?;
-    let learner_ids = group
-        .raft
-        .metrics()
-        .borrow()
-        .membership_config
-        .membership()
-        .learner_ids()
-        .collect();
+    let learner_ids = group.membership().learner_ids().collect();
     remove_learners(group, learner_ids).await
 }
 
@@ -595,13 +576,7 @@ async fn find_members_responding_as(
     group: &RaftGroup,
     replica_id: u64,
 ) -> Vec<(u64, Replica, PeerGreeting)> {
-    let membership = group
-        .raft
-        .metrics()
-        .borrow()
-        .membership_config
-        .membership()
-        .clone();
+    let membership = group.membership();
     let members = membership
         .nodes()
         .map(|(member_id, replica)| (*member_id, replica.clone()));

@@ -197,14 +197,7 @@ fn local_voter_ids(core: &ReplicaCore, group_id: MetaGroupId) -> BTreeSet<u64> {
     let Some(group) = core.hosted_group(group_id.0) else {
         return BTreeSet::new();
     };
-    group
-        .raft
-        .metrics()
-        .borrow()
-        .membership_config
-        .membership()
-        .voter_ids()
-        .collect()
+    group.membership().voter_ids().collect()
 }
 
 /// Evaluates `predicate` on this replica's tables for the group, which may lag behind the leader.

@@ -153,20 +153,9 @@ pub(super) fn remove_events(
 
 /// Removes all pending events, but keeps the counter so that event numbers are not reused.
 pub(super) fn clear_pending_events(table: &mut dyn TableMut) -> Result<(), TableError> {
-    let mut removed_keys = Vec::new();
-    rows::scan_prefix(
-        table,
-        Space::State,
-        &[tag::EVENT],
-        &[tag::EVENT],
-        &mut |key, _| {
-            removed_keys.push(key.to_vec());
-            Ok(ScanControl::Continue)
-        },
-    )?;
-    removed_keys
-        .iter()
-        .for_each(|key| table.remove(Space::State, key));
+    for key in rows::first_keys(table, Space::State, &[tag::EVENT], usize::MAX)? {
+        table.remove(Space::State, &key);
+    }
     let EventOutbox {
         next_event_number, ..
     } = EventOutbox::load(table)?;

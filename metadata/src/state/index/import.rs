@@ -7,7 +7,7 @@ use super::versions::{self, BucketAndKey};
 use super::{ObjectGroupTxn, check_bucket_and_key, malformed, reject};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
-use crate::table::{ScanControl, Space, Table, TableError, TableMut};
+use crate::table::{Space, Table, TableError, TableMut};
 use tenfour_metadata_client::api::index::{
     ImportProgress, ImportState, IndexReply, IndexSuccess, KeyImportState,
 };
@@ -41,8 +41,9 @@ pub(super) fn clear_import(
         return Ok(Err(malformed("invalid bucket id")));
     }
     table.remove(Space::State, &progress_key(bucket_id));
-    let row_keys = first_row_keys(
+    let row_keys = rows::first_keys(
         table,
+        Space::Objects,
         &keys::import_tombstone(bucket_id, ""),
         TOMBSTONES_REMOVED_PER_COMMAND_MAX,
     )?;
@@ -80,7 +81,8 @@ pub(super) fn query_import_state(
     }
     for prefix in prefixes.iter().take(LIST_KEYS_MAX) {
         let has_rows = |row_prefix: Vec<u8>| {
-            first_row_keys(table, &row_prefix, 1).map(|row_keys| !row_keys.is_empty())
+            rows::first_keys(table, Space::Objects, &row_prefix, 1)
+                .map(|row_keys| !row_keys.is_empty())
         };
         state.has_deletions.push(
             has_rows(keys::import_tombstone(bucket_id, prefix))?
@@ -116,21 +118,4 @@ pub(super) fn record_progress(
 
 fn progress_key(bucket_id: BucketId) -> Vec<u8> {
     keys::state_with_number(tag::IMPORT_PROGRESS, bucket_id.0)
-}
-
-fn first_row_keys(
-    table: &dyn Table,
-    prefix: &[u8],
-    limit: usize,
-) -> Result<Vec<Vec<u8>>, TableError> {
-    let mut row_keys = Vec::new();
-    rows::scan_prefix(table, Space::Objects, prefix, prefix, &mut |row_key, _| {
-        row_keys.push(row_key.to_vec());
-        Ok(if row_keys.len() < limit {
-            ScanControl::Continue
-        } else {
-            ScanControl::Stop
-        })
-    })?;
-    Ok(row_keys)
 }

@@ -123,99 +123,46 @@ pub fn apply_object_group_command(
     envelope: &Envelope<IndexCommand>,
 ) -> Result<IndexReply, TableError> {
     let head = GroupHead::load(table)?;
+    let txn = &mut ObjectGroupTxn {
+        table,
+        head,
+        log_index,
+    };
     match &envelope.command {
         IndexCommand::Fence {
             fence_number,
             fence,
-        } => fence::apply(
-            &mut ObjectGroupTxn {
-                table,
-                head,
-                log_index,
-            },
-            *fence_number,
-            fence,
-        ),
-        IndexCommand::AdvanceWatermark { lease, watermark } => fence::advance_watermark(
-            &mut ObjectGroupTxn {
-                table,
-                head,
-                log_index,
-            },
-            *lease,
-            *watermark,
-        ),
-        IndexCommand::ClearOverrides { epoch, shards } => overrides::clear_overrides(
-            &mut ObjectGroupTxn {
-                table,
-                head,
-                log_index,
-            },
-            *epoch,
-            shards,
-        ),
-        IndexCommand::SpreadShards { shards } => overrides::relocate_overrides(
-            &mut ObjectGroupTxn {
-                table,
-                head,
-                log_index,
-            },
-            shards,
-        ),
-        IndexCommand::BuildStripeIndex { limit } => secondary_index::backfill_next_batch(
-            &mut ObjectGroupTxn {
-                table,
-                head,
-                log_index,
-            },
-            *limit,
-        ),
-        IndexCommand::CountUsage { limit } => usage::backfill_next_batch(
-            &mut ObjectGroupTxn {
-                table,
-                head,
-                log_index,
-            },
-            *limit,
-        ),
-        IndexCommand::CountUsageMovingToChild { limit } => usage::leaving::backfill_next_batch(
-            &mut ObjectGroupTxn {
-                table,
-                head,
-                log_index,
-            },
-            *limit,
-        ),
-        IndexCommand::TrimAfterSplit { limit } => split::trim_next_batch(
-            &mut ObjectGroupTxn {
-                table,
-                head,
-                log_index,
-            },
-            *limit,
-        ),
-        IndexCommand::TrimCache { bucket } => cache::trim(
-            &mut ObjectGroupTxn {
-                table,
-                head,
-                log_index,
-            },
-            *bucket,
-        ),
-        IndexCommand::CountShapes { limit } => shapes::count_next_batch(table, *limit),
+        } => fence::apply(txn, *fence_number, fence),
+        IndexCommand::AdvanceWatermark { lease, watermark } => {
+            fence::advance_watermark(txn, *lease, *watermark)
+        }
+        IndexCommand::ClearOverrides { epoch, shards } => {
+            overrides::clear_overrides(txn, *epoch, shards)
+        }
+        IndexCommand::SpreadShards { shards } => overrides::relocate_overrides(txn, shards),
+        IndexCommand::BuildStripeIndex { limit } => {
+            secondary_index::backfill_next_batch(txn, *limit)
+        }
+        IndexCommand::CountUsage { limit } => usage::backfill_next_batch(txn, *limit),
+        IndexCommand::CountUsageMovingToChild { limit } => {
+            usage::leaving::backfill_next_batch(txn, *limit)
+        }
+        IndexCommand::TrimAfterSplit { limit } => split::trim_next_batch(txn, *limit),
+        IndexCommand::TrimCache { bucket } => cache::trim(txn, *bucket),
+        IndexCommand::CountShapes { limit } => shapes::count_next_batch(txn.table, *limit),
         IndexCommand::RecordLifecycleProgress(progress) => {
-            lifecycle::record_progress(table, progress)
+            lifecycle::record_progress(txn.table, progress)
         }
         // Reject a stale config version. Otherwise a delayed duplicate of this command could clear
         // the state of a later import into the same bucket.
-        IndexCommand::ClearImport { .. } if envelope.config_version < head.config_version => {
+        IndexCommand::ClearImport { .. } if envelope.config_version < txn.head.config_version => {
             Ok(Err(IndexRejection::StaleConfig {
-                current: head.config_version,
+                current: txn.head.config_version,
             }))
         }
-        IndexCommand::ClearImport { bucket } => import::clear_import(table, *bucket),
+        IndexCommand::ClearImport { bucket } => import::clear_import(txn.table, *bucket),
         IndexCommand::RecordImportProgress { bucket, progress } => {
-            import::record_progress(table, *bucket, progress)
+            import::record_progress(txn.table, *bucket, progress)
         }
         IndexCommand::RemoveEvents {
             notification_target,
@@ -223,38 +170,22 @@ pub fn apply_object_group_command(
             error,
             dropped_event_numbers,
         } => events::remove_events(
-            &mut ObjectGroupTxn {
-                table,
-                head,
-                log_index,
-            },
+            txn,
             notification_target,
             *end_event_number,
             error,
             dropped_event_numbers,
         ),
-        IndexCommand::ChangeReplicationQueue { bucket, change } => replication::apply_queue_change(
-            &mut ObjectGroupTxn {
-                table,
-                head,
-                log_index,
-            },
-            envelope.config_version,
-            *bucket,
-            change,
-        ),
+        IndexCommand::ChangeReplicationQueue { bucket, change } => {
+            replication::apply_queue_change(txn, envelope.config_version, *bucket, change)
+        }
         command => {
-            let lease_row = match admit_command(table, &head, envelope)? {
+            let lease_row = match admit_command(txn.table, &txn.head, envelope)? {
                 AdmissionDecision::Run(lease_row) => lease_row,
                 AdmissionDecision::Reply(reply) => return Ok(reply),
             };
-            let mut txn = ObjectGroupTxn {
-                table,
-                head,
-                log_index,
-            };
             let command = dates::clamp_timestamps(command, dates::load_cluster_time_ms(txn.table)?);
-            let reply = cache::apply_and_evict(&mut txn, &command, |txn| {
+            let reply = cache::apply_and_evict(txn, &command, |txn| {
                 apply_client_command(txn, envelope.id, &lease_row, &command)
             })?;
             tombstones::update_after_command(txn.table, &command, &reply)?;

@@ -116,18 +116,8 @@ pub(super) fn remove_stale_pins(
 
 /// Removes all pins of cached versions.
 pub(super) fn remove_cache_pins(txn: &mut ObjectGroupTxn<'_>) -> Result<(), TableError> {
-    let mut pins = Vec::new();
-    rows::scan_prefix(
-        txn.table,
-        Space::State,
-        &[tag::PIN],
-        &[tag::PIN],
-        &mut |key, _| {
-            pins.extend(keys::parse_pin(key));
-            Ok(ScanControl::Continue)
-        },
-    )?;
-    for (manifest_version, pin_id) in pins {
+    let pin_keys = rows::first_keys(txn.table, Space::State, &[tag::PIN], usize::MAX)?;
+    for (manifest_version, pin_id) in pin_keys.iter().filter_map(|key| keys::parse_pin(key)) {
         if load_replaced_row(txn.table, manifest_version)?.is_some_and(|row| row.bucket.is_cache())
         {
             remove_pin(txn, manifest_version, pin_id)?;
@@ -186,10 +176,5 @@ fn set_replaced_at_index(
 }
 
 fn has_row_with_prefix(table: &dyn Table, prefix: &[u8]) -> Result<bool, TableError> {
-    let mut has_row = false;
-    rows::scan_prefix(table, Space::State, prefix, prefix, &mut |_, _| {
-        has_row = true;
-        Ok(ScanControl::Stop)
-    })?;
-    Ok(has_row)
+    Ok(!rows::first_keys(table, Space::State, prefix, 1)?.is_empty())
 }

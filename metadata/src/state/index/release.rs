@@ -14,7 +14,7 @@ use super::release_queue::ReleaseQueue;
 use super::{ObjectGroupTxn, chunks, dates, pins, stripes};
 use crate::state::keys::{self, tag, upload_tag};
 use crate::state::rows::{self, GroupHead, ReleaseItem, ReleaseQueueRow, ReplacedVersionRow};
-use crate::table::{ScanControl, Space, Table, TableError};
+use crate::table::{Space, Table, TableError};
 use std::ops::RangeInclusive;
 use tenfour_metadata_client::api::index::PendingRelease;
 use tenfour_types::{Body, BucketId, CommandId, Extent, LeaseId, UploadId};
@@ -287,8 +287,8 @@ fn free_upload_parts(
     upload_id: UploadId,
     row_budget: &mut usize,
 ) -> Result<Option<u32>, TableError> {
-    let part_keys = first_keys_with_prefix(
-        txn,
+    let part_keys = rows::first_keys(
+        txn.table,
         Space::Parts,
         &keys::encode_command_id(upload_id.0),
         *row_budget,
@@ -344,27 +344,10 @@ fn free_rows_with_prefix(
     prefix: &[u8],
     row_budget: &mut usize,
 ) -> Result<Option<u32>, TableError> {
-    let row_keys = first_keys_with_prefix(txn, space, prefix, *row_budget)?;
+    let row_keys = rows::first_keys(txn.table, space, prefix, *row_budget)?;
     for key in &row_keys {
         txn.table.remove(space, key);
     }
     *row_budget -= row_keys.len();
     Ok(if *row_budget == 0 { Some(0) } else { None })
-}
-
-fn first_keys_with_prefix(
-    txn: &ObjectGroupTxn<'_>,
-    space: Space,
-    prefix: &[u8],
-    limit: usize,
-) -> Result<Vec<Vec<u8>>, TableError> {
-    let mut row_keys = Vec::new();
-    rows::scan_prefix(txn.table, space, prefix, prefix, &mut |key, _| {
-        if row_keys.len() == limit {
-            return Ok(ScanControl::Stop);
-        }
-        row_keys.push(key.to_vec());
-        Ok(ScanControl::Continue)
-    })?;
-    Ok(row_keys)
 }

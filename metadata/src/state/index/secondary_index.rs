@@ -312,7 +312,6 @@ pub fn is_stripe_index_consistent(table: &dyn Table) -> Result<bool, TableError>
         return Ok(true);
     };
     let mut expected_keys = Vec::new();
-    let mut actual_keys = Vec::new();
     table.scan(Space::Stripes, &[], &mut |_, value| {
         let row: StripeRow = rows::decode(value)?;
         expected_keys.extend(
@@ -322,16 +321,7 @@ pub fn is_stripe_index_consistent(table: &dyn Table) -> Result<bool, TableError>
         );
         Ok(ScanControl::Continue)
     })?;
-    rows::scan_prefix(
-        table,
-        Space::State,
-        &[tag::STRIPE_INDEX],
-        &[tag::STRIPE_INDEX],
-        &mut |key, _| {
-            actual_keys.push(key.to_vec());
-            Ok(ScanControl::Continue)
-        },
-    )?;
+    let actual_keys = rows::first_keys(table, Space::State, &[tag::STRIPE_INDEX], usize::MAX)?;
     expected_keys.sort_unstable();
     Ok(if last_indexed_id.is_none() {
         actual_keys == expected_keys

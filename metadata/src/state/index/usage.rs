@@ -477,24 +477,9 @@ pub fn is_usage_consistent(table: &dyn Table) -> Result<bool, TableError> {
             Ok(ScanControl::Continue)
         },
     )?;
-    rows::scan_prefix(
-        table,
-        Space::State,
-        &[tag::USAGE],
-        &[tag::USAGE],
-        &mut |key, value| {
-            let bucket_id = key
-                .get(1..)
-                .and_then(|id_bytes| id_bytes.first_chunk())
-                .copied()
-                .map(u64::from_be_bytes);
-            stored_usage.insert(
-                BucketId(bucket_id.unwrap_or(0)),
-                rows::decode::<BucketUsage>(value)?.used,
-            );
-            Ok(ScanControl::Continue)
-        },
-    )?;
+    for (bucket, usage) in load_all_usage(table, tag::USAGE)? {
+        stored_usage.insert(bucket, usage.used);
+    }
     for usage_by_bucket in [&mut scanned_usage, &mut stored_usage] {
         usage_by_bucket.retain(|_, usage| *usage != Usage::default());
     }

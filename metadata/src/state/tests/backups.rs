@@ -35,7 +35,8 @@ proptest! {
         let mut backup_log_indexes: BTreeSet<u64> = backup_points.iter().map(|point| point.index(changes_per_command.len()) as u64 + 1).collect();
         backup_log_indexes.insert(changes_per_command.len() as u64);
         let directory = tempfile::tempdir().unwrap();
-        let (store, restored_store) = (FjallStore::open(directory.path()).unwrap(), MemoryStore::new());
+        let store = FjallStore::open(directory.path()).unwrap();
+        let restored_store = MemoryStore::new();
         let initial_changes = store.read(|table| {
             let mut overlay = Overlay::new(table);
             init_object_group_tables(&mut overlay, super::GROUP)?;
@@ -48,7 +49,8 @@ proptest! {
             if !backup_log_indexes.contains(&log_index) {
                 continue;
             }
-            let (table, mut backup_bytes) = (store.freeze().unwrap(), Vec::new());
+            let table = store.freeze().unwrap();
+            let mut backup_bytes = Vec::new();
             if let Some(previous_index) = last_backup_index.replace(log_index) {
                 let changed_keys = store.changed_keys(previous_index, log_index).unwrap().expect("the change log should cover all entries");
                 write_increment(&*table, &changed_keys, &mut backup_bytes).unwrap();

@@ -166,7 +166,8 @@ proptest! {
         let replica = replica_with_versions(&steps);
         let delimiter = has_delimiter.then_some("/");
         let full_listing = list_versions(&replica.table, &versions_request(delimiter, 1000)).entries;
-        let (mut request, mut paged_entries) = (versions_request(delimiter, page_size), Vec::new());
+        let mut request = versions_request(delimiter, page_size);
+        let mut paged_entries = Vec::new();
         loop {
             let page = list_versions(&replica.table, &request);
             request.after = page.entries.last().map(|entry| match entry {

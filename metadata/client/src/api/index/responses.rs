@@ -1,8 +1,5 @@
 //! Responses of metadata groups 1..n. These Raft groups form the object index: they hold objects,
 //! uploads and one row per stripe.
-//!
-//! The config is the set of buckets and users. A lease is a gateway's session with the metadata
-//! service. A segment is a contiguous range of an object that is stored in one stripe.
 
 use super::Part;
 use super::append::{Chunk, UnmergedPage};

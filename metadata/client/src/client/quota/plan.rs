@@ -247,7 +247,8 @@ mod tests {
     proptest! {
         #[test]
         fn total_usage_never_exceeds_quota(arbitrary_actions in arbitrary_actions()) {
-            let (mut quota, mut quotas_by_group) = (100, [UsageAndShare::default(); 3]);
+            let mut quota = 100;
+            let mut quotas_by_group = [UsageAndShare::default(); 3];
             run_until_settled(Some(quota), &mut quotas_by_group, (0, 0));
             for event in arbitrary_actions {
                 let used_before = saturating_sum(quotas_by_group.iter().map(|part| part.used));
