@@ -1,8 +1,7 @@
 //! A client for a gateway's admin API. Each response is read as a stream of lines.
 
 use crate::signed::{SignedHttpClient, SignedHttpConfig, UnsignedRequest};
-use crate::{Body, CONNECT_TIMEOUT, ClientError, FRAME_TIMEOUT, next_frame};
-use aws_lc_rs::digest::{SHA256, digest};
+use crate::{CONNECT_TIMEOUT, ClientError, FRAME_TIMEOUT, next_frame};
 use http::Method;
 use hyper::body::Incoming;
 use std::path::Path;
@@ -38,15 +37,10 @@ impl AdminClient {
     /// Posts JSON to `path`, with `accept` as the `Accept` header. `path` must not contain
     /// characters that need percent-encoding.
     pub async fn post(&self, path: &str, json: String, accept: &str) -> Result<Lines, ClientError> {
-        let headers = [("accept", accept), ("content-type", "application/json")];
-        let request = UnsignedRequest {
-            headers: headers
-                .map(|(name, value)| (name.to_owned(), value.to_owned()))
-                .into(),
-            body_sha256: digest(&SHA256, json.as_bytes()).as_ref().try_into().ok(),
-            body: Body::from(json),
-            ..UnsignedRequest::new(Method::POST, path.to_owned())
-        };
+        let request = UnsignedRequest::new(Method::POST, path.to_owned())
+            .header("accept", accept)
+            .header("content-type", "application/json")
+            .signed_body(json);
         let body = self.0.send(request).await?.into_body();
         Ok(Lines {
             body,

@@ -198,14 +198,8 @@ impl S3 {
 
     /// Creates the bucket; succeeds if this user already owns it.
     pub async fn create_bucket(&self) -> Result<(), ClientError> {
-        match self
-            .signed_client
-            .send(UnsignedRequest::new(
-                Method::PUT,
-                bucket_path(&self.bucket)?,
-            ))
-            .await
-        {
+        let request = UnsignedRequest::for_bucket(Method::PUT, &self.bucket)?;
+        match self.signed_client.send(request).await {
             Ok(_) => Ok(()),
             Err(ClientError::Status {
                 status: StatusCode::CONFLICT,
@@ -217,40 +211,25 @@ impl S3 {
 
     /// Enables versioning on the bucket.
     pub async fn enable_versioning(&self) -> Result<(), ClientError> {
-        let mut request = UnsignedRequest::new(Method::PUT, bucket_path(&self.bucket)?);
-        request.query = vec![to_query_parameter(("versioning", ""))];
         let configuration_xml = "<VersioningConfiguration xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\">\
                       <Status>Enabled</Status></VersioningConfiguration>";
-        request.body = Bytes::from_static(configuration_xml.as_bytes()).into();
+        let request = UnsignedRequest::for_bucket(Method::PUT, &self.bucket)?
+            .query("versioning", "")
+            .body(configuration_xml.to_owned().into());
         self.signed_client.send(request).await.map(drop)
     }
 
     /// Returns the number of versions and delete markers on the first page of a ListObjectVersions
     /// listing of `prefix`.
     pub async fn list_versions(&self, prefix: &str) -> Result<usize, ClientError> {
-        let mut request = UnsignedRequest::new(Method::GET, bucket_path(&self.bucket)?);
-        request.query = [
-            ("versions", ""),
-            ("encoding-type", "url"),
-            ("prefix", prefix),
-        ]
-        .map(to_query_parameter)
-        .into();
-        let page_xml = read_body(self.signed_client.send(request).await?.into_body()).await?;
-        Ok(xml::element_contents(&String::from_utf8_lossy(&page_xml), "VersionId").count())
+        let request = UnsignedRequest::for_listing(&self.bucket, prefix)?.query("versions", "");
+        Ok(xml::element_contents(&self.fetch_text(request).await?, "VersionId").count())
     }
 
     /// Stores an object; returns its ETag without quotes.
     pub async fn put(&self, key: &str, body: impl Into<Body>) -> Result<String, ClientError> {
-        let response = self
-            .signed_client
-            .send(UnsignedRequest {
-                body: body.into(),
-                ..self.object_request(Method::PUT, key)?
-            })
-            .await?;
-        unquote_etag(response.headers().get(header::ETAG))
-            .ok_or_else(|| ClientError::Malformed("the PUT response has no ETag header".to_owned()))
+        let request = self.object_request(Method::PUT, key)?;
+        self.upload(request.body(body.into())).await
     }
 
     /// Sends a GET for an object, and returns the response with its body still unread. `range`
@@ -260,15 +239,11 @@ impl S3 {
         key: &str,
         range: Option<(u64, u64)>,
     ) -> Result<Response<Incoming>, ClientError> {
-        let range_header =
-            range.map(|(first, last)| ("range".to_owned(), format!("bytes={first}-{last}")));
-        let headers = range_header.into_iter().collect();
-        self.signed_client
-            .send(UnsignedRequest {
-                headers,
-                ..self.object_request(Method::GET, key)?
-            })
-            .await
+        let range = range.map(|(first, last)| format!("bytes={first}-{last}"));
+        let request = self
+            .object_request(Method::GET, key)?
+            .optional_header("range", range);
+        self.signed_client.send(request).await
     }
 
     /// Sends an arbitrary request for an object, or for the bucket if `key` is `None`, and reads
@@ -289,25 +264,30 @@ impl S3 {
         let method = method
             .parse()
             .map_err(|_| ClientError::Malformed(format!("invalid HTTP method {method:?}")))?;
-        let query = query
-            .iter()
-            .map(|(name, value)| (*name, (*value).to_owned()))
-            .collect();
-        let headers = headers
-            .iter()
-            .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
-            .collect();
-        let request = UnsignedRequest {
-            query,
-            headers,
-            body: body.into(),
-            ..UnsignedRequest::new(method, path)
-        };
+        let mut request = UnsignedRequest::new(method, path).body(body.into());
+        for (name, value) in query {
+            request = request.query(name, value);
+        }
+        for (name, value) in headers {
+            request = request.header(name, value);
+        }
         let (response_head, body) = self.signed_client.send(request).await?.into_parts();
         Ok(Answer {
             headers: response_head.headers,
             body: read_body(body).await?.into(),
         })
+    }
+
+    /// Sends an object or a part, and returns its ETag without quotes.
+    async fn upload(&self, request: UnsignedRequest<'_>) -> Result<String, ClientError> {
+        let response = self.signed_client.send(request).await?;
+        unquote_etag(response.headers().get(header::ETAG))
+            .ok_or_else(|| ClientError::Malformed("the PUT response has no ETag header".to_owned()))
+    }
+
+    async fn fetch_text(&self, request: UnsignedRequest<'_>) -> Result<String, ClientError> {
+        let body = read_body(self.signed_client.send(request).await?.into_body()).await?;
+        String::from_utf8(body).map_err(|error| ClientError::Malformed(error.to_string()))
     }
 
     fn object_request(
@@ -374,28 +354,11 @@ impl S3 {
         delimiter: Option<&str>,
         continuation_token: Option<&str>,
     ) -> Result<Listing, ClientError> {
-        let mut request = UnsignedRequest::new(Method::GET, bucket_path(&self.bucket)?);
-        let optional_parameters = [
-            ("delimiter", delimiter),
-            ("continuation-token", continuation_token),
-        ];
-        request.query = [
-            ("list-type", "2"),
-            ("encoding-type", "url"),
-            ("prefix", prefix),
-        ]
-        .map(to_query_parameter)
-        .into();
-        request.query.extend(
-            optional_parameters
-                .into_iter()
-                .filter_map(|(name, value)| Some(to_query_parameter((name, value?)))),
-        );
-        let response = self.signed_client.send(request).await?;
-        let body = read_body(response.into_body()).await?;
-        let page_xml = std::str::from_utf8(&body)
-            .map_err(|error| ClientError::Malformed(error.to_string()))?;
-        let page = xml::parse_object_page(page_xml)?;
+        let request = UnsignedRequest::for_listing(&self.bucket, prefix)?
+            .query("list-type", "2")
+            .optional_query("delimiter", delimiter)
+            .optional_query("continuation-token", continuation_token);
+        let page = xml::parse_object_page(&self.fetch_text(request).await?)?;
         Ok(Listing {
             objects: page
                 .objects
@@ -406,10 +369,6 @@ impl S3 {
             next: page.next_token,
         })
     }
-}
-
-fn to_query_parameter((name, value): (&'static str, &str)) -> (&'static str, String) {
-    (name, value.to_owned())
 }
 
 /// Returns the next frame of a body, or `None` at its end.

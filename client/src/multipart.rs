@@ -1,17 +1,13 @@
 //! Multipart uploads for the minimal HTTP client, [`S3`].
 
-use crate::{Body, ClientError, S3, read_body, unquote_etag, xml};
-use bytes::Bytes;
-use http::{Method, StatusCode, header};
-use std::fmt::Write as _;
+use crate::{Body, ClientError, S3, xml};
+use http::{Method, StatusCode};
 
 impl S3 {
     /// Starts a multipart upload, and returns its id.
     pub async fn create_upload(&self, key: &str) -> Result<String, ClientError> {
-        let mut request = self.object_request(Method::POST, key)?;
-        request.query = vec![("uploads", String::new())];
-        let response_body = read_body(self.signed_client.send(request).await?.into_body()).await?;
-        xml::parse_upload_id(&String::from_utf8_lossy(&response_body))
+        let request = self.object_request(Method::POST, key)?.query("uploads", "");
+        xml::parse_upload_id(&self.fetch_text(request).await?)
     }
 
     /// Uploads part `part_number` (1 to 10,000), and returns its ETag without quotes.
@@ -22,16 +18,11 @@ impl S3 {
         part_number: u32,
         body: impl Into<Body>,
     ) -> Result<String, ClientError> {
-        let mut request = self.object_request(Method::PUT, key)?;
-        request.query = vec![
-            ("partNumber", part_number.to_string()),
-            ("uploadId", upload_id.to_owned()),
-        ];
-        request.body = body.into();
-        let response = self.signed_client.send(request).await?;
-        unquote_etag(response.headers().get(header::ETAG)).ok_or_else(|| {
-            ClientError::Malformed("the UploadPart response has no ETag header".to_owned())
-        })
+        let request = self
+            .object_request(Method::PUT, key)?
+            .query("partNumber", &part_number.to_string())
+            .query("uploadId", upload_id);
+        self.upload(request.body(body.into())).await
     }
 
     /// Completes the upload. `etags` are the ETags of the parts, in order from part 1.
@@ -41,28 +32,20 @@ impl S3 {
         upload_id: &str,
         etags: &[String],
     ) -> Result<(), ClientError> {
-        let mut parts_xml = String::new();
-        for (part_number, etag) in (1..).zip(etags) {
-            // Writing to a `String` cannot fail.
-            let _ = write!(
-                parts_xml,
-                "<Part><PartNumber>{part_number}</PartNumber><ETag>\"{etag}\"</ETag></Part>"
-            );
-        }
-        let mut request = self.object_request(Method::POST, key)?;
-        request.query = vec![("uploadId", upload_id.to_owned())];
-        request.body = Bytes::from(format!(
-            "<CompleteMultipartUpload>{parts_xml}</CompleteMultipartUpload>"
-        ))
-        .into();
-        let response_body = read_body(self.signed_client.send(request).await?.into_body()).await?;
-        let response_xml = String::from_utf8_lossy(&response_body);
+        let parts = (1..)
+            .zip(etags)
+            .map(|(number, etag)| xml::part_element(number, etag, ""));
+        let body = xml::complete_upload_body(&parts.collect::<String>());
+        let request = self
+            .object_request(Method::POST, key)?
+            .query("uploadId", upload_id);
+        let response_xml = self.fetch_text(request.body(body.into())).await?;
         // CompleteMultipartUpload can fail with status 200. If completion is slow, the server sends
         // the status early, and reports any error in the body.
         match response_xml.contains("<Error>") {
             true => Err(ClientError::Status {
                 status: StatusCode::OK,
-                text: response_xml.into_owned(),
+                text: response_xml,
             }),
             false => Ok(()),
         }

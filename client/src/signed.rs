@@ -1,5 +1,5 @@
-//! Builds and sends HTTP requests, signed with SigV4 in the `Authorization` header. This module is
-//! independent of specific S3 operations.
+//! Builds and sends HTTP requests, signed with SigV4 in the `Authorization` header. All of this
+//! crate's HTTP clients use it.
 //!
 //! Paths are built without a URL library, because a library would resolve `.` and `..` segments in
 //! a key. The request would then be validly signed, but address the wrong object or bucket.
@@ -12,15 +12,14 @@
 
 use crate::tls::{self, HttpPool};
 use crate::{Body, ClientError, error_chain, next_frame, response_timeout};
-use http::{HeaderValue, Method, Request, Response, header};
+use http::{Method, Request, Response, header};
 use hyper::body::{Body as _, Incoming};
 use hyper_util::client::legacy::connect::HttpConnector;
-use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::path::Path;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
-use tenfour_types::native::login::format_date;
-use tenfour_types::sigv4::{CanonicalRequest, Signer, canonical_query, encode_path};
+use std::time::{Duration, SystemTime};
+use tenfour_types::sigv4::{
+    CanonicalRequest, Signer, canonical_query, encode_path, payload_hash, sha256_hex,
+};
 use tenfour_types::{BucketName, NameError, ObjectKey, Scaled};
 use tokio::time::timeout;
 
@@ -71,11 +70,10 @@ pub(crate) struct UnsignedRequest<'a> {
     /// Header names must be lower case.
     pub(crate) headers: Vec<(String, String)>,
     pub(crate) body: Body,
-    /// SHA-256 of the body. If `None`, the signature does not cover the body.
-    pub(crate) body_sha256: Option<[u8; 32]>,
+    pub(crate) payload_hash: String,
 }
 
-impl UnsignedRequest<'_> {
+impl<'a> UnsignedRequest<'a> {
     pub(crate) fn new(method: Method, path: String) -> Self {
         Self {
             method,
@@ -83,8 +81,52 @@ impl UnsignedRequest<'_> {
             query: Vec::new(),
             headers: Vec::new(),
             body: Body::empty(),
-            body_sha256: None,
+            payload_hash: payload_hash(None),
         }
+    }
+
+    pub(crate) fn for_bucket(method: Method, bucket: &str) -> Result<Self, NameError> {
+        Ok(Self::new(method, bucket_path(bucket)?))
+    }
+
+    /// Starts a listing of objects or versions.
+    pub(crate) fn for_listing(bucket: &str, prefix: &str) -> Result<Self, NameError> {
+        let request = Self::for_bucket(Method::GET, bucket)?;
+        Ok(request
+            .query("encoding-type", "url")
+            .query("prefix", prefix))
+    }
+
+    pub(crate) fn query(self, name: &'a str, value: &str) -> Self {
+        self.optional_query(name, Some(value))
+    }
+
+    pub(crate) fn optional_query(mut self, name: &'a str, value: Option<&str>) -> Self {
+        self.query.extend(value.map(|text| (name, text.to_owned())));
+        self
+    }
+
+    pub(crate) fn header(self, name: &str, value: impl ToString) -> Self {
+        self.optional_header(name, Some(value))
+    }
+
+    pub(crate) fn optional_header(self, name: &str, value: Option<impl ToString>) -> Self {
+        self.headers(value.map(|value| (name.to_owned(), value.to_string())))
+    }
+
+    pub(crate) fn headers(mut self, headers: impl IntoIterator<Item = (String, String)>) -> Self {
+        self.headers.extend(headers);
+        self
+    }
+
+    /// Sets a body that the signature does not cover.
+    pub(crate) fn body(self, body: Body) -> Self {
+        Self { body, ..self }
+    }
+
+    pub(crate) fn signed_body(mut self, text: String) -> Self {
+        self.payload_hash = sha256_hex(text.as_bytes());
+        self.body(text.into())
     }
 }
 
@@ -94,34 +136,15 @@ impl SignedHttpClient {
         connect_timeout: Duration,
         base_response_timeout: Duration,
     ) -> Result<Self, ClientError> {
-        Self::build(
-            &["http"],
-            None,
-            config,
-            connect_timeout,
-            base_response_timeout,
-        )
+        if !config.endpoint.to_ascii_lowercase().starts_with("http://") {
+            return Err(ClientError::Endpoint(config.endpoint.to_owned()));
+        }
+        Self::with_tls(None, config, connect_timeout, base_response_timeout)
     }
 
     /// Like `new`, but also accepts HTTPS endpoints. Their certificates are verified against
     /// `ca_bundle` or, if it is `None`, the system's trust store.
     pub(crate) fn with_tls(
-        ca_bundle: Option<&Path>,
-        config: &SignedHttpConfig<'_>,
-        connect_timeout: Duration,
-        base_response_timeout: Duration,
-    ) -> Result<Self, ClientError> {
-        Self::build(
-            &["http", "https"],
-            ca_bundle,
-            config,
-            connect_timeout,
-            base_response_timeout,
-        )
-    }
-
-    fn build(
-        allowed_schemes: &[&str],
         ca_bundle: Option<&Path>,
         config: &SignedHttpConfig<'_>,
         connect_timeout: Duration,
@@ -134,7 +157,7 @@ impl SignedHttpClient {
             .map_err(|_| invalid_endpoint_error())?;
         let scheme = uri
             .scheme_str()
-            .filter(|scheme| allowed_schemes.contains(scheme))
+            .filter(|scheme| matches!(*scheme, "http" | "https"))
             .ok_or_else(invalid_endpoint_error)?;
         let host = uri.authority().ok_or_else(invalid_endpoint_error)?.as_str();
         if host.contains('@') || uri.query().is_some() {
@@ -156,10 +179,7 @@ impl SignedHttpClient {
             session_token: config.session_token.map(str::to_owned),
             service_name: "s3",
             base_response_timeout,
-            connection_pool: match scheme {
-                "https" => HttpPool::new_tls(connector, tls::build_tls_config(ca_bundle)?),
-                _ => HttpPool::new_plain(connector),
-            },
+            connection_pool: tls::new_pool(connector, scheme == "https", ca_bundle)?,
         })
     }
 
@@ -202,94 +222,46 @@ impl SignedHttpClient {
 
     fn sign(
         &self,
-        unsigned_request: UnsignedRequest<'_>,
+        request: UnsignedRequest<'_>,
         now: SystemTime,
     ) -> Result<Request<Body>, ClientError> {
-        let UnsignedRequest {
-            method,
-            path,
-            query,
-            headers: extra_headers,
-            body,
-            body_sha256,
-        } = unsigned_request;
-        let amz_date = format_amz_date(now);
-        let full_path = format!("{}{path}", self.path_prefix);
-        let query_string =
-            canonical_query(query.iter().map(|(name, value)| (*name, value.as_str())));
-        let mut headers = BTreeMap::from([
-            ("host".to_owned(), self.host.clone()),
-            (
-                "x-amz-content-sha256".to_owned(),
-                body_sha256.map_or("UNSIGNED-PAYLOAD".to_owned(), to_hex),
-            ),
-            ("x-amz-date".to_owned(), amz_date.clone()),
-        ]);
-        headers.extend(
-            self.session_token
-                .clone()
-                .map(|token| ("x-amz-security-token".to_owned(), token)),
-        );
-        for (name, value) in extra_headers {
-            // S3 treats repeated headers as one, with comma-separated values.
-            headers
-                .entry(name)
-                .and_modify(|existing_value| *existing_value += &format!(",{value}"))
-                .or_insert(value);
+        let mut headers = vec![
+            ("host", self.host.as_str()),
+            ("x-amz-content-sha256", request.payload_hash.as_str()),
+        ];
+        let session_token = self.session_token.as_deref();
+        headers.extend(session_token.map(|token| ("x-amz-security-token", token)));
+        for (name, value) in &request.headers {
+            headers.push((name.as_str(), value.as_str()));
         }
-        let normalized_headers: Vec<(&str, String)> = headers
-            .iter()
-            .map(|(name, value)| (&**name, collapse_spaces(value)))
-            .collect();
-        let normalized_headers: Vec<(&str, &str)> = normalized_headers
-            .iter()
-            .map(|(name, value)| (*name, &**value))
-            .collect();
-        let Self {
-            region,
-            access_key,
-            secret_key,
-            ..
-        } = self;
         let canonical_request = CanonicalRequest {
-            method: method.as_str(),
-            path: &full_path,
-            query: &query_string,
-            headers: &normalized_headers,
-            payload_hash: &collapse_spaces(&headers["x-amz-content-sha256"]),
+            method: request.method.as_str(),
+            path: &format!("{}{}", self.path_prefix, request.path),
+            query: &canonical_query(request.query.iter().map(|(name, value)| (*name, &**value))),
+            headers: &headers,
+            payload_hash: &request.payload_hash,
         };
         let signer = Signer {
-            access_key,
-            secret_key,
-            region,
+            access_key: &self.access_key,
+            secret_key: &self.secret_key,
+            region: &self.region,
             service: self.service_name,
         };
-        let authorization = signer.authorization_header(&canonical_request, &amz_date);
-        let query_separator = if query_string.is_empty() { "" } else { "?" };
-        let mut request_builder = Request::builder()
-            .uri(format!(
-                "{}{full_path}{query_separator}{query_string}",
-                self.origin
-            ))
-            .header(header::AUTHORIZATION, authorization);
-        if let (&Method::PUT, Some(body_len)) = (&method, body.size_hint().exact()) {
-            request_builder = request_builder.header(header::CONTENT_LENGTH, body_len);
+        let mut builder = Request::builder()
+            .method(&request.method)
+            .uri(canonical_request.url(&self.origin));
+        if request.method == Method::PUT
+            && let Some(body_len) = request.body.size_hint().exact()
+        {
+            builder = builder.header(header::CONTENT_LENGTH, body_len);
         }
-        for (name, value) in &headers {
-            request_builder = request_builder.header(
-                name,
-                HeaderValue::from_bytes(value.as_bytes()).map_err(request_build_error)?,
-            );
+        for (name, value) in signer.sign(&canonical_request, now) {
+            builder = builder.header(name, value.as_bytes());
         }
-        request_builder
-            .method(method)
-            .body(body)
-            .map_err(request_build_error)
+        builder
+            .body(request.body)
+            .map_err(|error| ClientError::Malformed(error.to_string()))
     }
-}
-
-fn request_build_error(error: impl Into<http::Error>) -> ClientError {
-    ClientError::Malformed(error.into().to_string())
 }
 
 /// Reads up to `ERROR_TEXT_BYTES_MAX` of an error response's body. If reading fails or times out,
@@ -317,39 +289,10 @@ pub(crate) fn object_path(bucket: &str, key: &str) -> Result<String, NameError> 
     ))
 }
 
-/// Trims a header value and collapses runs of whitespace, as SigV4 requires.
-fn collapse_spaces(value: &str) -> String {
-    value.split_whitespace().collect::<Vec<_>>().join(" ")
-}
-
-fn to_hex(bytes: [u8; 32]) -> String {
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        // Writing to a string does not fail.
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
-}
-
-/// Formats a time as `YYYYMMDDTHHMMSSZ`.
-fn format_amz_date(time: SystemTime) -> String {
-    let unix_seconds = time
-        .duration_since(UNIX_EPOCH)
-        .unwrap_or_default()
-        .as_secs();
-    let days_since_epoch = unix_seconds / 86_400;
-    let second_of_day = unix_seconds % 86_400;
-    let date = format_date(i64::try_from(days_since_epoch).unwrap_or_default());
-    format!(
-        "{date}T{:02}{:02}{:02}Z",
-        second_of_day / 3600,
-        second_of_day / 60 % 60,
-        second_of_day % 60
-    )
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::time::UNIX_EPOCH;
 
     const SIGNING_TIME: Duration = Duration::from_secs(784_111_777);
 
@@ -377,10 +320,9 @@ mod tests {
 
     #[test]
     fn timestamps_and_paths_follow_sigv4() {
-        assert_eq!(
-            format_amz_date(UNIX_EPOCH + SIGNING_TIME),
-            "19941106T084937Z"
-        );
+        let request = UnsignedRequest::new(Method::GET, "/".to_owned());
+        let request = sign_test_request("http://host", request);
+        assert_eq!(request.headers()["x-amz-date"], "19941106T084937Z");
         assert_eq!(
             object_path("bucket", "a key/ä+").unwrap(),
             "/bucket/a%20key/%C3%A4%2B"
@@ -427,7 +369,7 @@ mod tests {
         unsigned_request.headers = headers
             .map(|(name, value)| (name.to_owned(), value.to_owned()))
             .into();
-        unsigned_request.body_sha256 = Some([0xab; 32]);
+        unsigned_request.payload_hash = payload_hash(Some([0xab; 32]));
         let request = sign_test_request("http://host:9000", unsigned_request);
         assert_eq!(
             request.uri().query(),

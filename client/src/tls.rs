@@ -1,10 +1,9 @@
 //! HTTP and HTTPS connection pools, and certificate verification.
 
 use crate::{Body, ClientError};
-use http::Request;
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::client::legacy::connect::{Connect, HttpConnector};
-use hyper_util::client::legacy::{Client, ResponseFuture};
+use hyper_rustls::HttpsConnector;
+use hyper_util::client::legacy::Client;
+use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
 use std::path::Path;
 use std::sync::Arc;
@@ -27,45 +26,32 @@ const IDLE_CONNECTIONS_MAX: usize = 256;
 const HEADERS_MAX: usize = 2048;
 
 /// A connection pool for one service, shared between clones.
-#[derive(Clone)]
-pub(crate) enum HttpPool {
-    Plain(Client<HttpConnector, Body>),
-    Tls(Client<HttpsConnector<HttpConnector>, Body>),
-}
+pub(crate) type HttpPool = Client<HttpsConnector<HttpConnector>, Body>;
 
-impl HttpPool {
-    pub(crate) fn new_plain(connector: HttpConnector) -> Self {
-        Self::Plain(build_client(connector))
+/// Creates a pool. Without `uses_tls`, no certificates are read, and none is trusted.
+pub(crate) fn new_pool(
+    mut connector: HttpConnector,
+    uses_tls: bool,
+    ca_bundle: Option<&Path>,
+) -> Result<HttpPool, ClientError> {
+    let mut config = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
+        .with_safe_default_protocol_versions()
+        .map_err(|error| ClientError::Unreachable(error.to_string()))?
+        .with_root_certificates(RootCertStore::empty())
+        .with_no_client_auth();
+    if uses_tls {
+        let verifier = Arc::new(build_verifier(ca_bundle)?);
+        config.dangerous().set_certificate_verifier(verifier);
     }
-
-    pub(crate) fn new_tls(mut connector: HttpConnector, tls_config: ClientConfig) -> Self {
-        connector.enforce_http(false);
-        let builder = HttpsConnectorBuilder::new()
-            .with_tls_config(tls_config)
-            .https_only()
-            .enable_http1();
-        Self::Tls(build_client(builder.wrap_connector(connector)))
-    }
-
-    pub(crate) fn request(&self, request: Request<Body>) -> ResponseFuture {
-        match self {
-            Self::Plain(client) => client.request(request),
-            Self::Tls(client) => client.request(request),
-        }
-    }
-}
-
-fn build_client<C: Connect + Clone>(connector: C) -> Client<C, Body> {
-    let mut builder = Client::builder(TokioExecutor::new());
-    builder
+    connector.enforce_http(false);
+    Ok(Client::builder(TokioExecutor::new())
         .pool_max_idle_per_host(IDLE_CONNECTIONS_MAX)
         .http1_max_headers(HEADERS_MAX)
-        .build(connector)
+        .build(HttpsConnector::from((connector, config))))
 }
 
-/// Builds a TLS configuration that trusts the certificates in `ca_bundle` or, if it is `None`, the
-/// system's trust store.
-pub(crate) fn build_tls_config(ca_bundle: Option<&Path>) -> Result<ClientConfig, ClientError> {
+/// Trusts the certificates in `ca_bundle` or, if it is `None`, the system's trust store.
+fn build_verifier(ca_bundle: Option<&Path>) -> Result<CertVerifier, ClientError> {
     let trusted_certs = match ca_bundle {
         Some(path) => read_certificates(path)?,
         None => rustls_native_certs::load_native_certs().certs,
@@ -74,24 +60,16 @@ pub(crate) fn build_tls_config(ca_bundle: Option<&Path>) -> Result<ClientConfig,
     roots.add_parsable_certificates(trusted_certs.iter().cloned());
     let provider = Arc::new(aws_lc_rs::default_provider());
     let webpki_verifier =
-        WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider.clone()).build();
+        WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build();
     let webpki_verifier = webpki_verifier.map_err(|error| {
         let message =
             format!("cannot verify the endpoint's TLS certificate: {error}. Specify a CA bundle (a PEM file of trusted certificates).");
         ClientError::Unreachable(message)
     })?;
-    let config_builder =
-        ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    let config_builder =
-        config_builder.map_err(|error| ClientError::Unreachable(error.to_string()))?;
-    let verifier = Arc::new(CertVerifier {
+    Ok(CertVerifier {
         webpki_verifier,
         trusted_certs,
-    });
-    Ok(config_builder
-        .dangerous()
-        .with_custom_certificate_verifier(verifier)
-        .with_no_client_auth())
+    })
 }
 
 fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, ClientError> {

@@ -1,6 +1,7 @@
-//! Parses the S3 responses that the SDK needs.
+//! Builds and parses the S3 documents that the SDK needs.
 
 use crate::ClientError;
+use tenfour_types::sigv4::percent_decode;
 pub(crate) use tenfour_types::xml::{element_contents, element_text};
 
 /// Checks that the document is well-formed and complete, and that its root element is called
@@ -17,22 +18,12 @@ fn missing_element_error(element_name: &str) -> ClientError {
     ))
 }
 
-/// Decodes a key or prefix from a listing that was requested with `encoding-type=url`. A `+`
-/// decodes to a space.
-pub(crate) fn url_decode(text: &str) -> Option<String> {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut input = text.bytes();
-    while let Some(byte) = input.next() {
-        bytes.push(match byte {
-            b'%' => {
-                let hex_digits = [input.next()?, input.next()?];
-                u8::from_str_radix(std::str::from_utf8(&hex_digits).ok()?, 16).ok()?
-            }
-            b'+' => b' ',
-            byte => byte,
-        });
-    }
-    String::from_utf8(bytes).ok()
+pub(crate) fn part_element(number: u32, etag: &str, checksum_xml: &str) -> String {
+    format!("<Part><PartNumber>{number}</PartNumber><ETag>\"{etag}\"</ETag>{checksum_xml}</Part>")
+}
+
+pub(crate) fn complete_upload_body(part_elements: &str) -> String {
+    format!("<CompleteMultipartUpload>{part_elements}</CompleteMultipartUpload>")
 }
 
 /// A ListObjectsV2 response.
@@ -57,7 +48,7 @@ pub(crate) fn parse_object_page(xml: &str) -> Result<ObjectPage, ClientError> {
             let text = element_text(entry_xml, element_name)
                 .ok_or_else(|| missing_element_error(element_name))?;
             Ok(if is_url_encoded {
-                url_decode(&text).unwrap_or(text)
+                percent_decode(&text, true).unwrap_or(text)
             } else {
                 text
             })

@@ -17,14 +17,13 @@ use hyper::body::{Frame, Incoming};
 use hyper::header::HeaderValue;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 use tenfour_kms::KeyError;
 use tenfour_outbound::http_client::{HttpClientOptions, PooledClient};
 use tenfour_types::Scaled as _;
 use tenfour_types::sigv4::{self, CanonicalRequest, Signer};
 use tenfour_types::xml::{element_text, has_complete_root};
 use thiserror::Error;
-use time::macros::format_description;
 use tokio::time::{Instant, sleep, timeout};
 use zeroize::Zeroizing;
 
@@ -47,7 +46,6 @@ const RETRY_DELAYS_MS: [u64; 4] = [50, 150, 450, 1350];
 const CONNECTION_RETRIES_MAX: usize = 2;
 /// A request is not retried once it has taken this long.
 const RETRY_WINDOW: Duration = Duration::from_secs(10);
-const UNSIGNED_PAYLOAD: &str = "UNSIGNED-PAYLOAD";
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 type RequestBody = UnsyncBoxBody<Bytes, BoxError>;
@@ -222,7 +220,7 @@ impl Request<'_> {
         }
     }
 
-    /// Adds a header that the signature covers. The caller must not add the same name twice.
+    /// Adds a header that the signature covers.
     pub fn header(mut self, name: &str, value: &str) -> Self {
         self.headers
             .push((name.to_ascii_lowercase(), value.to_owned()));
@@ -245,7 +243,7 @@ impl Request<'_> {
         chunks: impl Stream<Item = Result<Bytes, E>> + Send + 'static,
     ) -> Self {
         let frames = chunks.map(|chunk| chunk.map(Frame::data).map_err(Into::into));
-        (self.payload_hash, self.body_bytes) = (UNSIGNED_PAYLOAD.to_owned(), body_bytes);
+        (self.payload_hash, self.body_bytes) = (sigv4::payload_hash(None), body_bytes);
         self.streamed_body = Some(UnsyncBoxBody::new(StreamBody::new(frames)));
         self.is_idempotent = false;
         self
@@ -332,24 +330,8 @@ impl Request<'_> {
     }
 
     fn build_signed_request(&mut self) -> Result<hyper::Request<RequestBody>, RemoteError> {
-        let timestamp = time::OffsetDateTime::now_utc()
-            .format(format_description!(
-                "[year][month][day]T[hour][minute][second]Z"
-            ))
-            .unwrap_or_default();
-        let mut headers = self.headers.clone();
-        headers.push(("x-amz-date".to_owned(), timestamp.clone()));
-        headers.push(("x-amz-content-sha256".to_owned(), self.payload_hash.clone()));
-        headers.sort_unstable();
-        let normalized_values: Vec<String> = headers
-            .iter()
-            .map(|(_, value)| value.split_ascii_whitespace().collect::<Vec<_>>().join(" "))
-            .collect();
-        let signed_headers: Vec<(&str, &str)> = headers
-            .iter()
-            .zip(&normalized_values)
-            .map(|((name, _), value)| (name.as_str(), value.as_str()))
-            .collect();
+        let mut headers = vec![("x-amz-content-sha256", self.payload_hash.as_str())];
+        headers.extend(self.headers.iter().map(|(name, value)| (&**name, &**value)));
         let query_string = sigv4::canonical_query(
             self.query
                 .iter()
@@ -365,24 +347,16 @@ impl Request<'_> {
             method: self.method.as_str(),
             path: &self.path,
             query: &query_string,
-            headers: &signed_headers,
+            headers: &headers,
             payload_hash: &self.payload_hash,
         };
-        let query_separator = if query_string.is_empty() { "" } else { "?" };
         let mut builder = hyper::Request::builder()
             .method(&self.method)
-            .uri(format!(
-                "{}{}{query_separator}{query_string}",
-                self.scheme_and_host, self.path
-            ))
-            .header(
-                "authorization",
-                signer.authorization_header(&canonical_request, &timestamp),
-            );
+            .uri(canonical_request.url(&self.scheme_and_host));
         if matches!(self.method, Method::PUT | Method::POST) {
             builder = builder.header("content-length", HeaderValue::from(self.body_bytes));
         }
-        for (name, value) in &headers {
+        for (name, value) in signer.sign(&canonical_request, SystemTime::now()) {
             builder = builder.header(name, value.as_bytes());
         }
         let body = self.streamed_body.take();

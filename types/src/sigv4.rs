@@ -4,9 +4,12 @@
 //! server verifies IAM and STS calls, browser POST uploads, streamed chunks and the S3 over RDMA
 //! login. See <https://docs.aws.amazon.com/AmazonS3/latest/API/sig-v4-header-based-auth.html>.
 
+use crate::native::login::format_date;
 use crate::rdma_token::HexDisplay;
 use aws_lc_rs::{constant_time, digest, hmac};
+use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
+use std::time::{SystemTime, UNIX_EPOCH};
 use zeroize::Zeroizing;
 
 /// The algorithm's name in `Authorization` and `X-Amz-Algorithm`.
@@ -79,6 +82,12 @@ pub struct CanonicalRequest<'a> {
 }
 
 impl CanonicalRequest<'_> {
+    /// Returns the request's URL at `origin`, such as `http://host:9000`.
+    pub fn url(&self, origin: &str) -> String {
+        let separator = if self.query.is_empty() { "" } else { "?" };
+        format!("{origin}{}{separator}{}", self.path, self.query)
+    }
+
     /// Returns the canonical request as text, whose hash is signed.
     pub fn to_text(&self) -> String {
         let Self {
@@ -127,6 +136,35 @@ pub struct Signer<'a> {
 }
 
 impl Signer<'_> {
+    /// Returns the headers to send: those of `request`, `x-amz-date` and `authorization`. The
+    /// request's headers need lower-case names, but may be unsorted, repeated and not normalized.
+    pub fn sign(
+        &self,
+        request: &CanonicalRequest<'_>,
+        now: SystemTime,
+    ) -> BTreeMap<String, String> {
+        let timestamp = format_amz_date(now);
+        let mut headers = BTreeMap::from([("x-amz-date".to_owned(), timestamp.clone())]);
+        for &(name, value) in request.headers {
+            // S3 treats repeated headers as one, with comma-separated values.
+            headers
+                .entry(name.to_owned())
+                .and_modify(|values| *values += &format!(",{value}"))
+                .or_insert_with(|| value.to_owned());
+        }
+        let normalize = |value: &String| value.split_whitespace().collect::<Vec<_>>().join(" ");
+        let values: Vec<String> = headers.values().map(normalize).collect();
+        let names = headers.keys().map(String::as_str);
+        let signed_headers: Vec<_> = names.zip(values.iter().map(String::as_str)).collect();
+        let request = CanonicalRequest {
+            headers: &signed_headers,
+            ..*request
+        };
+        let authorization = self.authorization_header(&request, &timestamp);
+        headers.insert("authorization".to_owned(), authorization);
+        headers
+    }
+
     /// Returns the `Authorization` header of a request whose `x-amz-date` is `timestamp`.
     pub fn authorization_header(&self, request: &CanonicalRequest<'_>, timestamp: &str) -> String {
         let Self {
@@ -213,6 +251,56 @@ fn percent_encode(text: &str, unescaped_bytes: &[u8]) -> String {
         }
     }
     encoded
+}
+
+/// Decodes escapes such as `%41`. If `plus_is_space` is set, also decodes `+` as a space, as in
+/// query strings. Returns `None` if an escape is malformed or the result is not UTF-8.
+pub fn percent_decode(text: &str, plus_is_space: bool) -> Option<String> {
+    let mut out = Vec::with_capacity(text.len());
+    let mut bytes = text.bytes();
+    while let Some(byte) = bytes.next() {
+        out.push(match byte {
+            b'%' => {
+                let high = parse_hex_digit(bytes.next()?)?;
+                let low = parse_hex_digit(bytes.next()?)?;
+                high << 4 | low
+            }
+            b'+' if plus_is_space => b' ',
+            other => other,
+        });
+    }
+    String::from_utf8(out).ok()
+}
+
+fn parse_hex_digit(byte: u8) -> Option<u8> {
+    char::from(byte)
+        .to_digit(16)
+        .and_then(|digit| u8::try_from(digit).ok())
+}
+
+/// Formats a time as `YYYYMMDDTHHMMSSZ`.
+fn format_amz_date(time: SystemTime) -> String {
+    let unix_seconds = time
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_secs();
+    let days_since_epoch = unix_seconds / 86_400;
+    let second_of_day = unix_seconds % 86_400;
+    let date = format_date(i64::try_from(days_since_epoch).unwrap_or_default());
+    format!(
+        "{date}T{:02}{:02}{:02}Z",
+        second_of_day / 3600,
+        second_of_day / 60 % 60,
+        second_of_day % 60
+    )
+}
+
+/// Returns the `x-amz-content-sha256` of a body. Without a digest, the body is not signed.
+pub fn payload_hash(sha256: Option<[u8; 32]>) -> String {
+    sha256.map_or_else(
+        || "UNSIGNED-PAYLOAD".to_owned(),
+        |digest| HexDisplay(&digest).to_string(),
+    )
 }
 
 /// SHA-256 in lower-case hexadecimal.

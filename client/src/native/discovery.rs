@@ -6,7 +6,6 @@ use super::config::ClientConfig;
 use super::error::Error;
 use crate::ClientError;
 use crate::signed::{SignedHttpClient, UnsignedRequest};
-use aws_lc_rs::digest::{SHA256, digest};
 use http::{Method, Uri};
 use http_body_util::{BodyExt as _, Limited};
 use std::path::Path;
@@ -50,11 +49,9 @@ impl Discovery {
 
     /// Returns the endpoints in the order in which to try them. Fails if there are none.
     pub(super) async fn endpoints(&self) -> Result<Vec<Endpoint>, Error> {
-        let request = UnsignedRequest {
-            query: vec![("host", host_id())],
-            body_sha256: digest(&SHA256, b"").as_ref().try_into().ok(),
-            ..UnsignedRequest::new(Method::GET, "/-/admin/v1/endpoints".to_owned())
-        };
+        let request = UnsignedRequest::new(Method::GET, "/-/admin/v1/endpoints".to_owned())
+            .query("host", &host_id())
+            .signed_body(String::new());
         let admin_http = self.signed_http.clone().with_service_name("tenfour");
         let fetch = async {
             let body = Limited::new(

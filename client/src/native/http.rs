@@ -11,10 +11,10 @@ mod xml;
 
 use self::error::{classify_http_error, rejection_from_code};
 use self::headers::{
-    CHECKSUM_KINDS, CHECKSUM_MODE_HEADER, HeaderList, checksum_algorithm_name,
-    checksum_header_name, checksum_type_name, checksums_from_headers, encode_base64,
-    etag_from_headers, invalid_name_error, parse_checksum, parse_etag, parse_iso_date_ms,
-    parse_object_info, precondition_header, read_request_headers, validate_stored_headers,
+    CHECKSUM_KINDS, CHECKSUM_MODE_HEADER, checksum_algorithm_name, checksum_header,
+    checksum_type_name, checksums_from_headers, encode_base64, etag_from_headers, parse_checksum,
+    parse_etag, parse_iso_date_ms, parse_object_info, precondition_header, read_request_headers,
+    validate_stored_headers,
 };
 use super::config::{
     ClientConfig, CompleteOptions, GetOptions, ListOptions, PutDestination, PutOptions,
@@ -25,7 +25,7 @@ use super::error::{
 };
 use super::put::StoredWithVersionId;
 use super::results::{Bucket, Completed, Deleted, Got, Head, Served, Stored};
-use crate::signed::{SignedHttpClient, UnsignedRequest, bucket_path, object_path};
+use crate::signed::{SignedHttpClient, UnsignedRequest, object_path};
 use crate::xml::{element_text, parse_object_page, parse_upload_id};
 use crate::{Body, ClientError, next_frame, read_body};
 use bytes::Bytes;
@@ -37,6 +37,7 @@ use tenfour_types::append::WAIT_HEADER;
 use tenfour_types::native::{
     Entry, From, NamedPart, Precondition, Range, VersionEntry, VersionSelector,
 };
+use tenfour_types::sigv4::payload_hash;
 use tenfour_types::{ChecksumKind, Headers};
 
 /// Maximum number of keys that one listing request asks for.
@@ -56,10 +57,7 @@ fn http_object_request(
     key: &str,
 ) -> Result<UnsignedRequest<'static>, AttemptFailure> {
     let (bucket, selector) = VersionSelector::split_bucket_field(bucket);
-    let mut request = UnsignedRequest::new(
-        method,
-        object_path(bucket, key).map_err(invalid_name_error)?,
-    );
+    let mut request = UnsignedRequest::new(method, object_path(bucket, key)?);
     if let VersionSelector::Id(version_id) = selector {
         request.query.push(("versionId", version_id.to_owned()));
     }
@@ -87,6 +85,17 @@ fn http_read_request(
         request.query.push(("partNumber", part_number.to_string()));
     }
     Ok(request)
+}
+
+fn http_list_request(
+    bucket: &str,
+    options: &ListOptions,
+    entries_max: u64,
+) -> Result<UnsignedRequest<'static>, AttemptFailure> {
+    let delimiter = Some(options.delimiter.as_str()).filter(|text| !text.is_empty());
+    Ok(UnsignedRequest::for_listing(bucket, &options.prefix)?
+        .query("max-keys", &entries_max.min(LIST_PAGE_KEYS_MAX).to_string())
+        .optional_query("delimiter", delimiter))
 }
 
 impl HttpClient {
@@ -157,12 +166,8 @@ impl HttpClient {
         options: &GetOptions,
         wait_ms: u32,
     ) -> Result<Got, AttemptFailure> {
-        let mut request = http_read_request(Method::GET, bucket, key, options)?;
-        if wait_ms > 0 {
-            request
-                .headers
-                .push((WAIT_HEADER.to_owned(), wait_ms.to_string()));
-        }
+        let request = http_read_request(Method::GET, bucket, key, options)?
+            .optional_header(WAIT_HEADER, (wait_ms > 0).then_some(wait_ms));
         let response = self.send(request, false).await?;
         let (object, object_range) = parse_object_info(response.headers())?;
         let body_len =
@@ -213,12 +218,8 @@ impl HttpClient {
         key: &str,
         options: &GetOptions,
     ) -> Result<Head, AttemptFailure> {
-        let mut response = self
-            .send(
-                http_read_request(Method::HEAD, bucket, key, options)?,
-                false,
-            )
-            .await;
+        let request = http_read_request(Method::HEAD, bucket, key, options)?;
+        let mut response = self.send(request, false).await;
         // The request asked for checksums, which requires access to the object's encryption key.
         // That may be why it was rejected, but a HEAD error has no body that could confirm it.
         // Retry without asking for checksums.
@@ -251,41 +252,22 @@ impl HttpClient {
         body: &Frozen,
         options: &PutOptions,
     ) -> Result<StoredWithVersionId, AttemptFailure> {
-        let mut request = http_object_request(Method::PUT, bucket, key)?;
-        if let Some(checksum) = &options.checksum {
-            request.headers.push((
-                checksum_header_name(checksum.kind),
-                encode_base64(&checksum.value),
-            ));
-        } else if let Some(kind) = options.keep {
-            request.headers.push((
-                "x-amz-sdk-checksum-algorithm".to_owned(),
-                checksum_algorithm_name(kind).to_uppercase(),
-            ));
-        }
-        request.headers.extend(
-            options
-                .md5
-                .map(|md5| ("content-md5".to_owned(), encode_base64(&md5))),
-        );
-        match put_destination {
-            PutDestination::Object | PutDestination::Append { .. } => {
-                request.headers.extend(put_destination.append_headers());
-                request
-                    .headers
-                    .extend(validate_stored_headers(&options.headers)?);
-                request
-                    .headers
-                    .extend(precondition_header(&options.precondition));
-            }
-            PutDestination::Part(upload_id, part_number) => {
-                request.query = vec![
-                    ("partNumber", part_number.to_string()),
-                    ("uploadId", upload_id.to_owned()),
-                ];
-            }
-        }
-        request.body_sha256 = Some(sha256_digest(body).await);
+        let kind_to_compute = options.keep.filter(|_| options.checksum.is_none());
+        let algorithm = kind_to_compute.map(checksum_algorithm_name);
+        let request = http_object_request(Method::PUT, bucket, key)?
+            .headers(options.checksum.as_ref().map(checksum_header))
+            .optional_header("x-amz-sdk-checksum-algorithm", algorithm)
+            .optional_header("content-md5", options.md5.map(|md5| encode_base64(&md5)));
+        let mut request = match put_destination {
+            PutDestination::Object | PutDestination::Append { .. } => request
+                .headers(put_destination.append_headers())
+                .headers(validate_stored_headers(&options.headers)?)
+                .headers(precondition_header(&options.precondition)),
+            PutDestination::Part(upload_id, part_number) => request
+                .query("partNumber", &part_number.to_string())
+                .query("uploadId", upload_id),
+        };
+        request.payload_hash = payload_hash(Some(sha256_digest(body).await));
         request.body = Body::from(Bytes::from_owner(body.clone()));
         let response = self.send(request, true).await?;
         // An S3 server always sends an ETag. A response without one may come from a proxy, so the
@@ -330,18 +312,12 @@ impl HttpClient {
     }
 
     pub(super) async fn create_bucket(&self, bucket: &str) -> Result<(), AttemptFailure> {
-        let request = UnsignedRequest::new(
-            Method::PUT,
-            bucket_path(bucket).map_err(invalid_name_error)?,
-        );
+        let request = UnsignedRequest::for_bucket(Method::PUT, bucket)?;
         self.send(request, true).await.map(drop)
     }
 
     pub(super) async fn delete_bucket(&self, bucket: &str) -> Result<(), AttemptFailure> {
-        let request = UnsignedRequest::new(
-            Method::DELETE,
-            bucket_path(bucket).map_err(invalid_name_error)?,
-        );
+        let request = UnsignedRequest::for_bucket(Method::DELETE, bucket)?;
         self.send(request, true).await.map(drop)
     }
 
@@ -358,35 +334,18 @@ impl HttpClient {
         bucket: &str,
         options: &ListOptions,
     ) -> Result<(Vec<VersionEntry>, Option<String>), AttemptFailure> {
-        let mut request = UnsignedRequest::new(
-            Method::GET,
-            bucket_path(bucket).map_err(invalid_name_error)?,
-        );
-        request.query = vec![
-            ("versions", String::new()),
-            ("encoding-type", "url".to_owned()),
-        ];
-        request
-            .query
-            .push(("max-keys", options.most.min(LIST_PAGE_KEYS_MAX).to_string()));
-        request.query.push(("prefix", options.prefix.clone()));
-        if !options.delimiter.is_empty() {
-            request.query.push(("delimiter", options.delimiter.clone()));
-        }
-        match &options.from {
-            From::Start => {}
-            From::After(key) => request.query.push(("key-marker", key.clone())),
+        let request = http_list_request(bucket, options, options.most)?.query("versions", "");
+        let request = match &options.from {
+            From::Start => request,
+            From::After(key) => request.query("key-marker", key),
             From::Token(token) => {
-                let (version_id_marker, key_marker) =
-                    token.split_once(' ').ok_or_else(unexpected_response)?;
-                request.query.push(("key-marker", key_marker.to_owned()));
-                if !version_id_marker.is_empty() {
-                    request
-                        .query
-                        .push(("version-id-marker", version_id_marker.to_owned()));
-                }
+                let (version_id, key) = token.split_once(' ').ok_or_else(unexpected_response)?;
+                let version_id = Some(version_id).filter(|id| !id.is_empty());
+                request
+                    .query("key-marker", key)
+                    .optional_query("version-id-marker", version_id)
             }
-        }
+        };
         let response_xml = read_response_text(self.send(request, false).await?, false).await?;
         xml::parse_versions(&response_xml).ok_or_else(unexpected_response)
     }
@@ -397,28 +356,16 @@ impl HttpClient {
         options: &ListOptions,
         on_page: &mut (dyn FnMut(Vec<Entry>) + Send),
     ) -> Result<(Option<String>, Served), AttemptFailure> {
-        let path = bucket_path(bucket).map_err(invalid_name_error)?;
         let mut cursor = options.from.clone();
         let mut remaining_entry_count = options.most;
         loop {
-            let mut request = UnsignedRequest::new(Method::GET, path.clone());
-            request.query = vec![
-                ("list-type", "2".to_owned()),
-                ("encoding-type", "url".to_owned()),
-            ];
-            request.query.push((
-                "max-keys",
-                remaining_entry_count.min(LIST_PAGE_KEYS_MAX).to_string(),
-            ));
-            request.query.push(("prefix", options.prefix.clone()));
-            if !options.delimiter.is_empty() {
-                request.query.push(("delimiter", options.delimiter.clone()));
-            }
-            match &cursor {
-                From::Start => {}
-                From::After(key) => request.query.push(("start-after", key.clone())),
-                From::Token(token) => request.query.push(("continuation-token", token.clone())),
-            }
+            let request =
+                http_list_request(bucket, options, remaining_entry_count)?.query("list-type", "2");
+            let request = match &cursor {
+                From::Start => request,
+                From::After(key) => request.query("start-after", key),
+                From::Token(token) => request.query("continuation-token", token),
+            };
             let response_xml = read_response_text(self.send(request, false).await?, false).await?;
             let page = parse_object_page(&response_xml).map_err(|_| unexpected_response())?;
             let mut entries: Vec<Entry> = Vec::new();
@@ -461,14 +408,9 @@ impl HttpClient {
         request.query.push(("uploads", String::new()));
         request.headers = validate_stored_headers(headers)?;
         if let Some((kind, is_full_object)) = checksum_kind_and_type {
-            request.headers.push((
-                "x-amz-checksum-algorithm".to_owned(),
-                checksum_algorithm_name(kind).to_uppercase(),
-            ));
-            request.headers.push((
-                "x-amz-checksum-type".to_owned(),
-                checksum_type_name(is_full_object).to_owned(),
-            ));
+            request = request
+                .header("x-amz-checksum-algorithm", checksum_algorithm_name(kind))
+                .header("x-amz-checksum-type", checksum_type_name(is_full_object));
         }
         let response_xml = read_response_text(self.send(request, true).await?, true).await?;
         parse_upload_id(&response_xml).map_err(|_| unexpected_response())
@@ -482,32 +424,14 @@ impl HttpClient {
         parts: &[NamedPart],
         options: &CompleteOptions,
     ) -> Result<(Completed, Option<String>), AttemptFailure> {
-        let mut request = http_object_request(Method::POST, bucket, key)?;
-        request.query.push(("uploadId", upload_id.to_owned()));
-        let mut headers: HeaderList = precondition_header(&options.precondition)
-            .into_iter()
-            .collect();
-        if let Some(checksum) = &options.checksum {
-            headers.push((
-                checksum_header_name(checksum.kind),
-                encode_base64(&checksum.value),
-            ));
-        }
-        headers.extend(options.full_object.map(|is_full_object| {
-            (
-                "x-amz-checksum-type".to_owned(),
-                checksum_type_name(is_full_object).to_owned(),
-            )
-        }));
-        headers.extend(
-            options
-                .size
-                .map(|size| ("x-amz-mp-object-size".to_owned(), size.to_string())),
-        );
-        request.headers = headers;
-        let body = xml::build_complete_upload_body(parts);
-        request.body_sha256 = Some(sha256_digest(body.as_bytes()).await);
-        request.body = Body::from(Bytes::from(body));
+        let checksum_type = options.full_object.map(checksum_type_name);
+        let request = http_object_request(Method::POST, bucket, key)?
+            .query("uploadId", upload_id)
+            .headers(precondition_header(&options.precondition))
+            .headers(options.checksum.as_ref().map(checksum_header))
+            .optional_header("x-amz-checksum-type", checksum_type)
+            .optional_header("x-amz-mp-object-size", options.size)
+            .signed_body(xml::build_complete_upload_body(parts));
         let response = self.send(request, true).await?;
         let completed_version_id = version_id_from_headers(response.headers());
         let response_xml = read_response_text(response, true).await?;
@@ -527,7 +451,7 @@ impl HttpClient {
         let find_checksum = |kind: ChecksumKind| {
             let checksum_text = element_text(
                 &response_xml,
-                &format!("Checksum{}", checksum_algorithm_name(kind).to_uppercase()),
+                &format!("Checksum{}", checksum_algorithm_name(kind)),
             )?;
             parse_checksum(kind, &checksum_text)
         };

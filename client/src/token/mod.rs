@@ -220,19 +220,12 @@ impl TokenClient {
         query: Vec<(&str, String)>,
         extra_headers: &[(&str, String)],
     ) -> Result<HeaderMap, TokenCallError> {
-        let headers = extra_headers
-            .iter()
-            .map(|(name, value)| ((*name).to_owned(), value.clone()))
-            .collect();
-        match self
-            .http
-            .send(UnsignedRequest {
-                query,
-                headers,
-                ..UnsignedRequest::new(method, path)
-            })
-            .await
-        {
+        let mut request = UnsignedRequest::new(method, path);
+        request.query = query;
+        for (name, value) in extra_headers {
+            request = request.header(name, value);
+        }
+        match self.http.send(request).await {
             Ok(response) => Ok(response.headers().clone()),
             Err(ClientError::Status {
                 status: StatusCode::NOT_IMPLEMENTED,

@@ -7,16 +7,15 @@ use super::{GeneratedKey, decode_base64, parse_key};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hyper::Uri;
-use hyper::header::{AUTHORIZATION, HeaderMap, HeaderValue, InvalidHeaderValue};
+use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::time::SystemTime;
 use tenfour_encryption::DataKey;
 use tenfour_types::sigv4::{CanonicalRequest, Signer, sha256_hex};
-use time::OffsetDateTime;
-use time::macros::format_description;
 
 const DEFAULT_PROFILE: &str = "default";
 
@@ -120,11 +119,7 @@ impl AwsKms {
         credentials: &Credentials<'_>,
         operation: &str,
         body: &str,
-    ) -> Result<HeaderMap, InvalidHeaderValue> {
-        let timestamp_format = format_description!("[year][month][day]T[hour][minute][second]Z");
-        let timestamp = OffsetDateTime::now_utc()
-            .format(&timestamp_format)
-            .unwrap_or_default();
+    ) -> Result<HeaderMap, hyper::http::Error> {
         let base_uri: Uri = base_url.parse().unwrap_or_default();
         let host = base_uri
             .authority()
@@ -133,7 +128,6 @@ impl AwsKms {
         let mut signed_headers = vec![
             ("content-type", "application/x-amz-json-1.1"),
             ("host", host),
-            ("x-amz-date", timestamp.as_str()),
             ("x-amz-target", amz_target.as_str()),
         ];
         signed_headers.extend(
@@ -141,19 +135,9 @@ impl AwsKms {
                 .session_token
                 .map(|token| ("x-amz-security-token", token.trim())),
         );
-        signed_headers.sort_unstable();
-        let mut headers = HeaderMap::new();
-        for (name, value) in &signed_headers {
-            headers.insert(*name, HeaderValue::from_str(value)?);
-        }
-        let Credentials {
-            access_key,
-            secret_key,
-            ..
-        } = *credentials;
         let signer = Signer {
-            access_key,
-            secret_key,
+            access_key: credentials.access_key,
+            secret_key: credentials.secret_key,
             region: &self.region,
             service: "kms",
         };
@@ -165,9 +149,10 @@ impl AwsKms {
             headers: &signed_headers,
             payload_hash: &sha256_hex(body.as_bytes()),
         };
-        let authorization =
-            HeaderValue::from_str(&signer.authorization_header(&request, &timestamp))?;
-        headers.insert(AUTHORIZATION, authorization);
+        let mut headers = HeaderMap::new();
+        for (name, value) in signer.sign(&request, SystemTime::now()) {
+            headers.insert(HeaderName::try_from(name)?, HeaderValue::from_str(&value)?);
+        }
         Ok(headers)
     }
 }

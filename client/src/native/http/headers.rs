@@ -1,14 +1,12 @@
 //! Formats and parses S3's HTTP headers: conditions, ranges, ETags, checksums and dates.
 
 use crate::native::config::GetOptions;
-use crate::native::error::{AttemptFailure, unexpected_response};
+use crate::native::error::{AttemptFailure, permanent_error, unexpected_response};
 use ::base64::Engine as _;
 use ::base64::engine::general_purpose::STANDARD;
 use http::{HeaderMap, HeaderName};
 use tenfour_types::native::login::parse_date_to_epoch_days;
-use tenfour_types::native::{
-    Conditions, IfRange, ObjectInfo, Precondition, Range, Refusal, Retry, Tag,
-};
+use tenfour_types::native::{Conditions, IfRange, ObjectInfo, Precondition, Range, Tag};
 use tenfour_types::{Checksum, ChecksumKind, ETag, Headers, NameError};
 
 /// HTTP headers as (name, value) pairs.
@@ -61,11 +59,11 @@ const ATTRIBUTE_REQUEST_HEADERS: [&str; 9] = [
 
 pub(super) const fn checksum_algorithm_name(kind: ChecksumKind) -> &'static str {
     match kind {
-        ChecksumKind::Crc32 => "crc32",
-        ChecksumKind::Crc32c => "crc32c",
-        ChecksumKind::Crc64Nvme => "crc64nvme",
-        ChecksumKind::Sha1 => "sha1",
-        ChecksumKind::Sha256 => "sha256",
+        ChecksumKind::Crc32 => "CRC32",
+        ChecksumKind::Crc32c => "CRC32C",
+        ChecksumKind::Crc64Nvme => "CRC64NVME",
+        ChecksumKind::Sha1 => "SHA1",
+        ChecksumKind::Sha256 => "SHA256",
     }
 }
 
@@ -81,8 +79,13 @@ pub(super) fn checksum_type_name(is_full_object: bool) -> &'static str {
     }
 }
 
-pub(super) fn checksum_header_name(kind: ChecksumKind) -> String {
-    format!("x-amz-checksum-{}", checksum_algorithm_name(kind))
+fn checksum_header_name(kind: ChecksumKind) -> String {
+    format!("x-amz-checksum-{}", checksum_algorithm_name(kind)).to_lowercase()
+}
+
+pub(super) fn checksum_header(checksum: &Checksum) -> (String, String) {
+    let name = checksum_header_name(checksum.kind);
+    (name, encode_base64(&checksum.value))
 }
 
 fn format_etag_list(etags: &[ETag]) -> String {
@@ -166,20 +169,17 @@ pub(super) fn read_request_headers(options: &GetOptions) -> Result<HeaderList, A
 /// Builds the error for a request that the client rejects without sending it. It is the same error
 /// that a gateway would return over RDMA.
 fn local_rejection(code: &str, message: impl Into<String>) -> AttemptFailure {
-    Refusal {
-        code: code.to_owned(),
-        message: message.into(),
-        retry: Retry::Never,
-    }
-    .into()
+    permanent_error(code, message.into()).into()
 }
 
-pub(super) fn invalid_name_error(error: NameError) -> AttemptFailure {
-    let code = match error {
-        NameError::Bucket => "InvalidBucketName",
-        NameError::Key => "KeyTooLongError",
-    };
-    local_rejection(code, error.to_string())
+impl From<NameError> for AttemptFailure {
+    fn from(error: NameError) -> Self {
+        let code = match error {
+            NameError::Bucket => "InvalidBucketName",
+            NameError::Key => "KeyTooLongError",
+        };
+        local_rejection(code, error.to_string())
+    }
 }
 
 /// Returns whether a header with this lower-case name is stored with the object.
@@ -446,9 +446,6 @@ mod tests {
             );
         }
         assert!(validate_header("x-amz-meta-a", "ä, and more").is_ok());
-        assert_eq!(
-            error_code(invalid_name_error(NameError::Bucket)),
-            "InvalidBucketName"
-        );
+        assert_eq!(error_code(NameError::Bucket.into()), "InvalidBucketName");
     }
 }

@@ -1,24 +1,28 @@
 //! Minimal parsing and generation of S3's XML.
 
-use super::headers::{parse_etag, parse_iso_date_ms};
+use super::headers::{checksum_algorithm_name, encode_base64, parse_etag, parse_iso_date_ms};
 use crate::native::results::Bucket;
-use crate::xml::{check_root, element_contents, element_text, url_decode};
+use crate::xml::{check_root, complete_upload_body, element_contents, element_text, part_element};
 use tenfour_types::ETag;
 use tenfour_types::native::{NamedPart, VersionEntry};
+use tenfour_types::sigv4::percent_decode;
 
 /// Returns an element's text, URL-decoded.
 fn url_decoded_text(xml: &str, element_name: &str) -> Option<String> {
-    url_decode(&element_text(xml, element_name)?)
+    percent_decode(&element_text(xml, element_name)?, true)
+}
+
+/// Returns 0 for a missing or malformed date.
+fn date_ms(xml: &str, element_name: &str) -> u64 {
+    let text = element_text(xml, element_name).unwrap_or_default();
+    parse_iso_date_ms(&text).unwrap_or(0)
 }
 
 /// Parses a ListBuckets response.
 pub(super) fn parse_buckets(xml: &str) -> Option<Vec<Bucket>> {
     check_root(xml, "ListAllMyBucketsResult").ok()?;
     let parse_bucket = |bucket_xml| {
-        let created_ms = element_text(bucket_xml, "CreationDate")
-            .as_deref()
-            .and_then(parse_iso_date_ms)
-            .unwrap_or(0);
+        let created_ms = date_ms(bucket_xml, "CreationDate");
         Some(Bucket {
             name: element_text(bucket_xml, "Name")?,
             created_ms,
@@ -49,10 +53,7 @@ pub(super) fn parse_versions(xml: &str) -> Option<(Vec<VersionEntry>, Option<Str
                         parts: None,
                     },
                 },
-                modified_ms: element_text(entry_xml, "LastModified")
-                    .as_deref()
-                    .and_then(parse_iso_date_ms)
-                    .unwrap_or(0),
+                modified_ms: date_ms(entry_xml, "LastModified"),
             });
         }
     }
@@ -71,46 +72,25 @@ pub(super) fn parse_versions(xml: &str) -> Option<(Vec<VersionEntry>, Option<Str
         VersionEntry::CommonPrefix(prefix) => (prefix.clone(), false, 0),
     };
     entries.sort_by_cached_key(sort_key);
-    let token_if_truncated = (element_text(xml, "IsTruncated")? == "true").then(|| {
-        let version_id_marker = element_text(xml, "NextVersionIdMarker").unwrap_or_default();
-        Some(format!(
-            "{version_id_marker} {}",
-            url_decoded_text(xml, "NextKeyMarker")?
-        ))
-    });
-    Some((
-        entries,
-        match token_if_truncated {
-            Some(next_token) => Some(next_token?),
-            None => None,
-        },
-    ))
+    if element_text(xml, "IsTruncated")? != "true" {
+        return Some((entries, None));
+    }
+    let version_id_marker = element_text(xml, "NextVersionIdMarker").unwrap_or_default();
+    let key_marker = url_decoded_text(xml, "NextKeyMarker")?;
+    Some((entries, Some(format!("{version_id_marker} {key_marker}"))))
 }
 
 /// Builds the body of a CompleteMultipartUpload request.
 pub(super) fn build_complete_upload_body(parts: &[NamedPart]) -> String {
-    let mut xml = "<CompleteMultipartUpload>".to_owned();
-    for NamedPart {
-        number,
-        etag,
-        checksum,
-    } in parts
-    {
-        let checksum_xml = checksum.as_ref().map(|checksum| {
-            let algorithm_name =
-                super::headers::checksum_algorithm_name(checksum.kind).to_uppercase();
-            format!(
-                "<Checksum{algorithm_name}>{}</Checksum{algorithm_name}>",
-                super::headers::encode_base64(&checksum.value)
-            )
+    let to_element = |part: &NamedPart| {
+        let checksum_xml = part.checksum.as_ref().map_or_else(String::new, |checksum| {
+            let name = checksum_algorithm_name(checksum.kind);
+            let value = encode_base64(&checksum.value);
+            format!("<Checksum{name}>{value}</Checksum{name}>")
         });
-        let checksum_xml = checksum_xml.unwrap_or_default();
-        let part_xml = format!(
-            "<Part><PartNumber>{number}</PartNumber><ETag>\"{etag}\"</ETag>{checksum_xml}</Part>"
-        );
-        xml.push_str(&part_xml);
-    }
-    xml + "</CompleteMultipartUpload>"
+        part_element(part.number, &part.etag.to_string(), &checksum_xml)
+    };
+    complete_upload_body(&parts.iter().map(to_element).collect::<String>())
 }
 
 #[cfg(test)]
