@@ -282,22 +282,6 @@ impl SessionContext {
     pub(super) async fn get(
         &self,
         access: &AccessRequest,
-        (key, version_selector): (&str, VersionSelector<'_>),
-        read_params: (Read, Option<Remote>, bool),
-        state: &mut RequestState,
-    ) -> (Result<Response, Rejection>, FinalWrite) {
-        match self
-            .read_into_client_buffer(access, key, version_selector, read_params, state)
-            .await
-        {
-            Ok((response, final_write)) => (Ok(response), final_write),
-            Err(error) => (Err(error), None),
-        }
-    }
-
-    async fn read_into_client_buffer(
-        &self,
-        access: &AccessRequest,
         key: &str,
         version_selector: VersionSelector<'_>,
         (wire_read, destination, uses_crc64): (Read, Option<Remote>, bool),

@@ -505,7 +505,10 @@ impl ClientSession {
                 Ok(customer_key) => state.customer_key = customer_key,
                 Err(error) => return context.finish_request(state, Err(error), None).await,
             }
-            let (result, final_write) = context.dispatch_request(request, &mut state).await;
+            let (result, final_write) = match context.dispatch_request(request, &mut state).await {
+                Ok((response, final_write)) => (Ok(response), final_write),
+                Err(error) => (Err(error), None),
+            };
             context.finish_request(state, result, final_write).await;
             drop(request_permit);
         };
@@ -549,10 +552,8 @@ impl SessionContext {
         &self,
         request: Request,
         state: &mut RequestState,
-    ) -> (Result<Response, Rejection>, FinalWrite) {
-        if let Err(error) = self.admit(&request.operation).await {
-            return (Err(error), None);
-        }
+    ) -> Result<(Response, FinalWrite), Rejection> {
+        self.admit(&request.operation).await?;
         let Request {
             bucket,
             key,
@@ -561,29 +562,22 @@ impl SessionContext {
         } = request;
         if state.target == Target::Bucket {
             let bucket_and_expected_owner = (bucket.as_str(), expected_owner.as_deref());
-            return (
-                Box::pin(self.handle_bucket_request(bucket_and_expected_owner, operation, state))
-                    .await,
-                None,
-            );
+            let response =
+                Box::pin(self.handle_bucket_request(bucket_and_expected_owner, operation, state));
+            return Ok((response.await?, None));
         }
         let target = state.target.clone();
         let version_selector = target.selector();
-        if let Err(error) = super::handles::validate_selector(version_selector, &operation) {
-            return (Err(error), None);
-        }
-        let access =
-            match super::objects::new_access_request(self, &bucket, expected_owner.as_deref()) {
-                Ok(access) => access.with_request_context(state.audit.request_context.as_ref()),
-                Err(error) => return (Err(error), None),
-            };
+        super::handles::validate_selector(version_selector, &operation)?;
+        let access = super::objects::new_access_request(self, &bucket, expected_owner.as_deref())?
+            .with_request_context(state.audit.request_context.as_ref());
         let uses_crc64 = self.accepts_crc64 && matches!(operation, Operation::GetCrc64 { .. });
         // Box each operation's future. Otherwise every request's task would be as large as the
         // largest of these futures.
         let result = match operation {
             Operation::Get { read, destination } | Operation::GetCrc64 { read, destination } => {
                 let read_params = (read, destination, uses_crc64);
-                return Box::pin(self.get(&access, (&key, version_selector), read_params, state))
+                return Box::pin(self.get(&access, &key, version_selector, read_params, state))
                     .await;
             }
             Operation::GetMany { count, .. } if version_selector == VersionSelector::Open(None) => {
@@ -684,7 +678,7 @@ impl SessionContext {
                 Box::pin(self.abort_upload(&access, &key, &upload)).await
             }
         };
-        (result, None)
+        Ok((result?, None))
     }
 }
 

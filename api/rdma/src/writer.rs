@@ -24,11 +24,34 @@ pub(crate) struct ClientMemoryWriter<'a> {
     pub(crate) digester: Digester,
 }
 
-struct OutgoingChunk {
-    buffer: Buffer,
-    permit: MemoryPermit,
-    filled_bytes: usize,
-    destination_offset: u64,
+/// Registered memory that collects the data of one RDMA WRITE.
+pub(crate) struct OutgoingChunk {
+    pub(crate) buffer: Buffer,
+    pub(crate) permit: MemoryPermit,
+    pub(crate) filled_bytes: usize,
+    pub(crate) destination_offset: u64,
+}
+
+impl OutgoingChunk {
+    pub(crate) fn new(buffer: Buffer, permit: MemoryPermit, destination_offset: u64) -> Self {
+        Self {
+            buffer,
+            permit,
+            filled_bytes: 0,
+            destination_offset,
+        }
+    }
+
+    /// Appends as much of `data` as fits. Returns that part, and the rest.
+    pub(crate) fn fill<'a>(&mut self, data: &'a [u8]) -> (&'a [u8], &'a [u8]) {
+        let free_space = self.buffer.get_mut(self.filled_bytes..).unwrap_or_default();
+        let (fitting_data, rest) = data.split_at(data.len().min(free_space.len()));
+        if let Some(space) = free_space.get_mut(..fitting_data.len()) {
+            space.copy_from_slice(fitting_data);
+        }
+        self.filled_bytes += fitting_data.len();
+        (fitting_data, rest)
+    }
 }
 
 impl<'a> ClientMemoryWriter<'a> {
@@ -70,16 +93,8 @@ impl<'a> ClientMemoryWriter<'a> {
                     self.allocate_chunk().await?
                 }
             };
-            let free_space = chunk
-                .buffer
-                .get_mut(chunk.filled_bytes..)
-                .unwrap_or_default();
-            let (fitting_data, rest) = data.split_at(data.len().min(free_space.len()));
-            if let Some(space) = free_space.get_mut(..fitting_data.len()) {
-                space.copy_from_slice(fitting_data);
-            }
+            let (fitting_data, rest) = chunk.fill(data);
             self.digester.update(fitting_data);
-            chunk.filled_bytes += fitting_data.len();
             self.copied_bytes += fitting_data.len() as u64;
             self.current_chunk = Some(chunk);
             data = rest;
@@ -94,17 +109,11 @@ impl<'a> ClientMemoryWriter<'a> {
         let chunk_len = usize::try_from(self.remaining_bytes())
             .unwrap_or(usize::MAX)
             .min(CHUNK_BYTES);
-        let destination_offset = self.copied_bytes;
         loop {
             if self.pending_writes.len() < GRANTED_CHUNKS_MAX
                 && let Some((buffer, permit)) = self.session.allocator.try_lease(chunk_len)
             {
-                return Ok(OutgoingChunk {
-                    buffer,
-                    permit,
-                    filled_bytes: 0,
-                    destination_offset,
-                });
+                return Ok(OutgoingChunk::new(buffer, permit, self.copied_bytes));
             }
             let Some((completion, permit)) = self.pending_writes.pop_front() else {
                 let (buffer, permit) = self
@@ -113,12 +122,7 @@ impl<'a> ClientMemoryWriter<'a> {
                     .lease(chunk_len)
                     .await
                     .map_err(|_| slow_down())?;
-                return Ok(OutgoingChunk {
-                    buffer,
-                    permit,
-                    filled_bytes: 0,
-                    destination_offset,
-                });
+                return Ok(OutgoingChunk::new(buffer, permit, self.copied_bytes));
             };
             completion.await.map_err(connection_lost_error)?;
             drop(permit);

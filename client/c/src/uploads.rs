@@ -37,6 +37,17 @@ impl Upload {
     }
 }
 
+/// Like `run_call`, but takes the client from an upload.
+fn run_upload_call<C: Future<Output = Result<(), CallError>> + Send + 'static>(
+    upload: &Handle<Upload>,
+    call: &Handle<Call>,
+    prepare: impl FnOnce(Arc<Upload>) -> Result<PreparedCall<C>, CallError>,
+) -> ViewPtr<ErrorView> {
+    let upload = upload.required("upload");
+    let client = upload.clone().map(|upload| upload.client.clone());
+    run_call(client, call, |_| prepare(upload?))
+}
+
 #[unsafe(no_mangle)]
 extern "C" fn tenfour_upload_new(
     client: Handle<Client>,
@@ -88,61 +99,54 @@ extern "C" fn tenfour_upload_part(
     size: usize,
     call: Handle<Call>,
 ) -> ViewPtr<ErrorView> {
-    let upload = upload.required("upload");
-    run_call(
-        upload
-            .as_ref()
-            .map(|upload| upload.client.clone())
-            .map_err(Clone::clone),
-        &call,
-        |client| {
-            let upload = upload?;
-            let (body, borrowed_memory) =
-                client.memory.borrow_for_write(data.to_raw_slice(size)?)?;
-            let future = async move {
-                let Upload {
-                    client,
-                    bucket,
-                    key,
-                    upload_id,
-                    ..
-                } = &*upload;
-                let sdk_client = &client.sdk;
-                let options = PutOptions::default();
-                let uploaded_part = match &body {
-                    WriteSource::Host(bytes) => {
-                        sdk_client
-                            .upload_part(bucket, key, upload_id, part_number, bytes, &options)
-                            .await?
-                    }
-                    WriteSource::Device(region) => {
-                        sdk_client
-                            .upload_part_from_device(
-                                bucket,
-                                key,
-                                upload_id,
-                                part_number,
-                                region,
-                                &options,
-                            )
-                            .await?
-                    }
-                };
-                let part = NamedPart {
-                    number: part_number,
-                    etag: uploaded_part.etag,
-                    checksum: None,
-                };
-                upload.lock_parts().insert(part_number, (part, size as u64));
-                Ok(())
+    run_upload_call(&upload, &call, |upload| {
+        let (body, borrowed_memory) = upload
+            .client
+            .memory
+            .borrow_for_write(data.to_raw_slice(size)?)?;
+        let future = async move {
+            let Upload {
+                client,
+                bucket,
+                key,
+                upload_id,
+                ..
+            } = &*upload;
+            let sdk_client = &client.sdk;
+            let options = PutOptions::default();
+            let uploaded_part = match &body {
+                WriteSource::Host(bytes) => {
+                    sdk_client
+                        .upload_part(bucket, key, upload_id, part_number, bytes, &options)
+                        .await?
+                }
+                WriteSource::Device(region) => {
+                    sdk_client
+                        .upload_part_from_device(
+                            bucket,
+                            key,
+                            upload_id,
+                            part_number,
+                            region,
+                            &options,
+                        )
+                        .await?
+                }
             };
-            Ok(PreparedCall {
-                future,
-                borrowed_memory: vec![borrowed_memory],
-                is_mutating: true,
-            })
-        },
-    )
+            let part = NamedPart {
+                number: part_number,
+                etag: uploaded_part.etag,
+                checksum: None,
+            };
+            upload.lock_parts().insert(part_number, (part, size as u64));
+            Ok(())
+        };
+        Ok(PreparedCall {
+            future,
+            borrowed_memory: vec![borrowed_memory],
+            is_mutating: true,
+        })
+    })
 }
 
 #[unsafe(no_mangle)]
@@ -151,54 +155,45 @@ extern "C" fn tenfour_upload_complete(
     object: OutPtr<ViewPtr<ObjectView>>,
     call: Handle<Call>,
 ) -> ViewPtr<ErrorView> {
-    let upload = upload.required("upload");
-    run_call(
-        upload
-            .as_ref()
-            .map(|upload| upload.client.clone())
-            .map_err(Clone::clone),
-        &call,
-        |_| {
-            let upload = upload?;
-            let (parts, part_sizes): (Vec<NamedPart>, Vec<u64>) =
-                upload.lock_parts().values().cloned().unzip();
-            if parts.is_empty() {
-                return Err(CallError::invalid_argument(
-                    "no parts were uploaded: upload at least one, or abort the upload".to_owned(),
-                ));
-            }
-            let future = async move {
-                let Upload {
-                    client,
-                    bucket,
-                    key,
-                    upload_id,
-                    ..
-                } = &*upload;
-                let object_size = part_sizes.iter().sum();
-                let precondition = upload.precondition.clone();
-                let options = CompleteOptions {
-                    precondition,
-                    size: Some(object_size),
-                    ..CompleteOptions::default()
-                };
-                let (completed_object, version_id) = client
-                    .sdk
-                    .complete_version(bucket, key, upload_id, &parts, &options)
-                    .await?;
-                object.set(|| {
-                    stored_object_view(
-                        object_size,
-                        &completed_object.etag.to_string(),
-                        version_id.as_deref(),
-                        &completed_object.served.carrier,
-                    )
-                });
-                Ok(())
+    run_upload_call(&upload, &call, |upload| {
+        let (parts, part_sizes): (Vec<NamedPart>, Vec<u64>) =
+            upload.lock_parts().values().cloned().unzip();
+        if parts.is_empty() {
+            return Err(CallError::invalid_argument(
+                "no parts were uploaded: upload at least one, or abort the upload".to_owned(),
+            ));
+        }
+        let future = async move {
+            let Upload {
+                client,
+                bucket,
+                key,
+                upload_id,
+                ..
+            } = &*upload;
+            let object_size = part_sizes.iter().sum();
+            let precondition = upload.precondition.clone();
+            let options = CompleteOptions {
+                precondition,
+                size: Some(object_size),
+                ..CompleteOptions::default()
             };
-            Ok(PreparedCall::without_memory(future, true))
-        },
-    )
+            let (completed_object, version_id) = client
+                .sdk
+                .complete_version(bucket, key, upload_id, &parts, &options)
+                .await?;
+            object.set(|| {
+                stored_object_view(
+                    object_size,
+                    &completed_object.etag.to_string(),
+                    version_id.as_deref(),
+                    &completed_object.served.carrier,
+                )
+            });
+            Ok(())
+        };
+        Ok(PreparedCall::without_memory(future, true))
+    })
 }
 
 #[unsafe(no_mangle)]
@@ -206,28 +201,19 @@ extern "C" fn tenfour_upload_abort(
     upload: Handle<Upload>,
     call: Handle<Call>,
 ) -> ViewPtr<ErrorView> {
-    let upload = upload.required("upload");
-    run_call(
-        upload
-            .as_ref()
-            .map(|upload| upload.client.clone())
-            .map_err(Clone::clone),
-        &call,
-        |_| {
-            let upload = upload?;
-            let future = async move {
-                let Upload {
-                    client,
-                    bucket,
-                    key,
-                    upload_id,
-                    ..
-                } = &*upload;
-                Ok(client.sdk.abort_upload(bucket, key, upload_id).await?)
-            };
-            Ok(PreparedCall::without_memory(future, true))
-        },
-    )
+    run_upload_call(&upload, &call, |upload| {
+        let future = async move {
+            let Upload {
+                client,
+                bucket,
+                key,
+                upload_id,
+                ..
+            } = &*upload;
+            Ok(client.sdk.abort_upload(bucket, key, upload_id).await?)
+        };
+        Ok(PreparedCall::without_memory(future, true))
+    })
 }
 
 #[unsafe(no_mangle)]

@@ -318,10 +318,7 @@ impl Client {
             .map_err(|_| AttemptFailure::connection_broken(false))?;
         let buffer = reply.grants.revoke_into_buffer().await;
         let buffer = buffer.ok_or_else(unexpected_response)?;
-        let served = Served {
-            carrier: link.transport_name().to_owned(),
-            fabric: reply.node_transport,
-        };
+        let served = link.served(reply.node_transport);
         let got = verify_gateway_read(reply.result?, &buffer, served, link.digest_kind).await?;
         output[..got.bytes].copy_from_slice(&buffer[..got.bytes]);
         Ok(got)

@@ -1,10 +1,11 @@
 //! Creates, lists and deletes buckets.
 //!
-//! Over RDMA, each of these operations is sent as an object operation (PUT, LIST or DELETE) with a
-//! specially encoded bucket name.
+//! Over RDMA, each of these operations is sent as an object operation (PUT, LIST or DELETE) with the
+//! bucket as its target.
 
 use super::config::ListOptions;
-use super::error::{AttemptFailure, Error, unexpected_response};
+use super::error::{AttemptFailure, Error, permanent_error, unexpected_response};
+use super::http::HttpClient;
 use super::link::{Link, RequestEvent};
 use super::objects::object_request;
 use super::results::Bucket;
@@ -13,7 +14,7 @@ use super::{Client, Route};
 use std::sync::Arc;
 use tenfour_types::BucketName;
 use tenfour_types::native::{
-    Content, Entry, Operation, Precondition, Refusal, Response, Retry, TransferMode, suffixes,
+    Content, Entry, Operation, Precondition, Response, TransferMode, suffixes,
 };
 
 /// Returns whether `failure` means that the gateway is too old to support bucket operations over
@@ -24,26 +25,28 @@ fn is_unsupported_by_gateway(bucket: &str, failure: &AttemptFailure) -> bool {
         && (bucket.is_empty() || BucketName::new(bucket).is_ok())
 }
 
-fn gateway_too_old_failure() -> AttemptFailure {
-    let message = "The gateway runs an older release that does not support bucket operations over RDMA. \
-         Upgrade the gateway, or configure the client with the gateway's HTTP address.";
-    let code = "NotImplemented".to_owned();
-    let message = message.to_owned();
-    Refusal {
-        code,
-        message,
-        retry: Retry::Never,
-    }
-    .into()
-}
-
 impl Client {
+    /// Returns the HTTP client if `failure` only means that the gateway is too old.
+    fn bucket_fallback(
+        &self,
+        bucket: &str,
+        failure: AttemptFailure,
+    ) -> Result<&HttpClient, AttemptFailure> {
+        let message = "The gateway runs an older release that does not support bucket operations over RDMA. \
+             Upgrade the gateway, or configure the client with the gateway's HTTP address.";
+        match &self.inner.http_client {
+            _ if !is_unsupported_by_gateway(bucket, &failure) => Err(failure),
+            Some(http) => Ok(http),
+            None => Err(permanent_error("NotImplemented", message.to_owned()).into()),
+        }
+    }
+
     /// Creates a bucket owned by this user; succeeds if the user already owns it.
     pub async fn create_bucket(&self, bucket: &str) -> Result<(), Error> {
         let mut retry_state = RetryState::new(self, RetrySafety::Safe);
         let attempt_once = |route| async move {
-            match route {
-                Route::Http(http) => http.create_bucket(bucket).await,
+            let http = match route {
+                Route::Http(http) => http,
                 Route::Rdma(link) => {
                     let transfer_mode = TransferMode::Pull(Vec::new());
                     let empty_body_digest = *blake3::hash(&[]).as_bytes();
@@ -61,93 +64,56 @@ impl Client {
                         content,
                     };
                     match self.send_bucket_request(&link, bucket, operation).await {
-                        Ok(Response::Stored { .. }) => Ok(()),
-                        Ok(_) => Err(unexpected_response()),
-                        Err(failure) if is_unsupported_by_gateway(bucket, &failure) => {
-                            match &self.inner.http_client {
-                                Some(http) => http.create_bucket(bucket).await,
-                                None => Err(gateway_too_old_failure()),
-                            }
-                        }
-                        Err(failure) => Err(failure),
+                        Ok(Response::Stored { .. }) => return Ok(()),
+                        Ok(_) => return Err(unexpected_response()),
+                        Err(failure) => self.bucket_fallback(bucket, failure)?,
                     }
                 }
-            }
+            };
+            http.create_bucket(bucket).await
         };
         match self.with_retries(&mut retry_state, attempt_once).await {
             Err(Error::Refused(rejection)) if rejection.code == "BucketAlreadyOwnedByYou" => Ok(()),
-            Err(Error::OutcomeUnknown)
-                if retry_state.unknown_outcome_then_rejected_with("BucketAlreadyOwnedByYou") =>
-            {
-                Ok(())
-            }
-            result => result,
+            result => retry_state.ok_if_applied(result, "BucketAlreadyOwnedByYou"),
         }
     }
 
     /// Deletes an empty bucket, along with its incomplete multipart uploads.
     pub async fn delete_bucket(&self, bucket: &str) -> Result<(), Error> {
         let is_retry_safe = self.config().retry.overwrite;
-        let mut retry_state = RetryState::new(
-            self,
-            if is_retry_safe {
-                RetrySafety::Safe
-            } else {
-                RetrySafety::Unsafe
-            },
-        );
+        let mut retry_state = RetryState::new(self, RetrySafety::safe_if(is_retry_safe));
         let attempt_once = |route| async move {
-            match route {
-                Route::Http(http) => http.delete_bucket(bucket).await,
+            let http = match route {
+                Route::Http(http) => http,
                 Route::Rdma(link) => {
                     let operation = Operation::Delete {
                         precondition: Precondition::None,
                     };
                     match self.send_bucket_request(&link, bucket, operation).await {
-                        Ok(Response::Deleted) => Ok(()),
-                        Ok(_) => Err(unexpected_response()),
-                        Err(failure) if is_unsupported_by_gateway(bucket, &failure) => {
-                            match &self.inner.http_client {
-                                Some(http) => http.delete_bucket(bucket).await,
-                                None => Err(gateway_too_old_failure()),
-                            }
-                        }
-                        Err(failure) => Err(failure),
+                        Ok(Response::Deleted) => return Ok(()),
+                        Ok(_) => return Err(unexpected_response()),
+                        Err(failure) => self.bucket_fallback(bucket, failure)?,
                     }
                 }
-            }
+            };
+            http.delete_bucket(bucket).await
         };
-        match self.with_retries(&mut retry_state, attempt_once).await {
-            Err(Error::OutcomeUnknown)
-                if retry_state.unknown_outcome_then_rejected_with("NoSuchBucket") =>
-            {
-                Ok(())
-            }
-            result => result,
-        }
+        let result = self.with_retries(&mut retry_state, attempt_once).await;
+        retry_state.ok_if_applied(result, "NoSuchBucket")
     }
 
     /// Returns the buckets visible to this user, sorted by name.
     pub async fn list_buckets(&self) -> Result<Vec<Bucket>, Error> {
         let mut retry_state = RetryState::new(self, RetrySafety::ReadOnly);
         let attempt_once = |route| async move {
-            match route {
-                Route::Http(http) => http.list_buckets().await,
-                Route::Rdma(link) => {
-                    match (
-                        self.list_buckets_over_rdma(&link).await,
-                        &self.inner.http_client,
-                    ) {
-                        (Err(failure), Some(http)) if is_unsupported_by_gateway("", &failure) => {
-                            http.list_buckets().await
-                        }
-                        (Err(failure), None) if is_unsupported_by_gateway("", &failure) => {
-                            Err(gateway_too_old_failure())
-                        }
-                        (result, _) => result,
-                    }
-                }
-            }
+            let http = match route {
+                Route::Http(http) => http,
+                Route::Rdma(link) => match self.list_buckets_over_rdma(&link).await {
+                    Ok(buckets) => return Ok(buckets),
+                    Err(failure) => self.bucket_fallback("", failure)?,
+                },
+            };
+            http.list_buckets().await
         };
         self.with_retries(&mut retry_state, attempt_once).await
     }
@@ -158,14 +124,8 @@ impl Client {
         bucket: &str,
         operation: Operation,
     ) -> Result<Response, AttemptFailure> {
-        Ok(self
-            .send_simple_request(
-                link,
-                object_request(&suffixes::encode_bucket_field(bucket), "", operation),
-                true,
-            )
-            .await?
-            .0)
+        let request = object_request(&suffixes::encode_bucket_field(bucket), "", operation);
+        Ok(self.send_simple_request(link, request, true).await?.0)
     }
 
     async fn list_buckets_over_rdma(
@@ -205,15 +165,8 @@ mod tests {
 
     #[test]
     fn rejection_by_old_gateway_is_not_mistaken_for_invalid_name() {
-        let failure_with_code = |code: &str| {
-            let code = code.to_owned();
-            let message = String::new();
-            AttemptFailure::from(Refusal {
-                code,
-                message,
-                retry: Retry::Never,
-            })
-        };
+        let failure_with_code =
+            |code: &str| AttemptFailure::from(permanent_error(code, String::new()));
         assert!(is_unsupported_by_gateway(
             "photos",
             &failure_with_code("InvalidBucketName")

@@ -18,7 +18,7 @@ use super::link::{GRANT_BYTES_MAX, GRANT_TTL, Link, RequestGrants};
 use super::objects::{object_request, parse_read_response};
 use super::put::{PutCall, StoredWithVersionId, await_put_response};
 use super::ranged_read::SplitRead;
-use super::results::{Got, Served, Stored};
+use super::results::{Got, Stored};
 use super::retry::{RetrySafety, RetryState};
 use super::versions::{is_selector_unsupported_error, translate_unsupported_selector_error};
 use super::{Client, Route};
@@ -467,10 +467,7 @@ impl Client {
         for grant in reply.grants.device_grants {
             grant.revoke().await;
         }
-        let transport_info = Served {
-            carrier: link.transport_name().to_owned(),
-            fabric: reply.node_transport,
-        };
+        let transport_info = link.served(reply.node_transport);
         let (read_output, expected_digest) =
             parse_read_response(reply.result?, destination_region.len(), transport_info)?;
         // The grants are revoked, so the gateway can no longer change the data. Make the gateway's

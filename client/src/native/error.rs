@@ -230,12 +230,7 @@ pub(super) fn buffer_too_small_failure(needed_bytes: u64, buffer_bytes: usize) -
         "The range has {needed_bytes} bytes, but the client's buffer holds only {buffer_bytes}. Pass a \
          larger buffer or request a smaller range."
     );
-    Refusal {
-        code: "InvalidRequest".to_owned(),
-        message,
-        retry: Retry::Never,
-    }
-    .into()
+    permanent_error("InvalidRequest", message).into()
 }
 
 #[cfg(test)]

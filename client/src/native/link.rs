@@ -1,9 +1,6 @@
 //! A link is one connection to a gateway, from login to close. It tracks each outstanding request
 //! by id until the response arrives.
 //!
-//! A grant gives the gateway RDMA access to client memory for one request. A slot is a gateway
-//! buffer for small PUTs, to which the client is given write access in advance.
-//!
 //! Invariant: a request's grants stay valid until the gateway has responded or the connection is
 //! dead. Revoking a grant that the gateway still uses would fail every other request on the
 //! connection.
@@ -380,6 +377,13 @@ impl Link {
         }
         let message = "This gateway supports neither appends nor waiting reads. Upgrade it.";
         Err(permanent_error("NotImplemented", message.to_owned()))
+    }
+
+    pub(super) fn served(&self, node_transport: String) -> super::Served {
+        super::Served {
+            carrier: self.transport_name().to_owned(),
+            fabric: node_transport,
+        }
     }
 
     pub(super) fn transport_name(&self) -> &str {

@@ -125,10 +125,7 @@ impl Client {
                     }
                 }
                 RequestEvent::Reply(reply) => {
-                    let transport_info = Served {
-                        carrier: link.transport_name().to_owned(),
-                        fabric: reply.node_transport,
-                    };
+                    let transport_info = link.served(reply.node_transport);
                     return match reply.result? {
                         Response::Listed {
                             entries: reported_entry_count,

@@ -237,14 +237,7 @@ impl Client {
     ) -> Result<Deleted, Error> {
         let is_idempotent = is_permanent_delete || matches!(precondition, Precondition::Match(_));
         let is_retry_safe = is_idempotent || self.config().retry.overwrite;
-        let mut retry_state = RetryState::new(
-            self,
-            if is_retry_safe {
-                RetrySafety::Safe
-            } else {
-                RetrySafety::Unsafe
-            },
-        );
+        let mut retry_state = RetryState::new(self, RetrySafety::safe_if(is_retry_safe));
         let attempt_once = |route| async move {
             match route {
                 Route::Http(http) => http.delete(bucket, key, precondition).await,
@@ -267,14 +260,8 @@ impl Client {
                 }
             }
         };
-        match self.with_retries(&mut retry_state, attempt_once).await {
-            Err(Error::OutcomeUnknown)
-                if retry_state.unknown_outcome_then_rejected_with("NoSuchKey") =>
-            {
-                Ok(Deleted::default())
-            }
-            result => result,
-        }
+        let result = self.with_retries(&mut retry_state, attempt_once).await;
+        retry_state.ok_if_applied(result, "NoSuchKey")
     }
 
     /// Sends a request that transfers no object data and has a single response message. If
@@ -291,10 +278,7 @@ impl Client {
             .wait_for_reply(self.config().answer_deadline)
             .await
             .map_err(|_| AttemptFailure::connection_broken(is_mutation))?;
-        let transport_info = Served {
-            carrier: link.transport_name().to_owned(),
-            fabric: reply.node_transport,
-        };
+        let transport_info = link.served(reply.node_transport);
         Ok((reply.result?, transport_info))
     }
 }

@@ -8,7 +8,7 @@ use super::config::{PutDestination, PutMode, PutOptions};
 use super::error::{AttemptFailure, Error, permanent_error, unexpected_response};
 use super::link::{Call, GRANT_BYTES_MAX, GRANT_TTL, Link, Reply, RequestEvent, RequestGrants};
 use super::objects::object_request;
-use super::results::{Served, Stored};
+use super::results::Stored;
 use super::retry::{RetrySafety, RetryState};
 use super::{Client, Route};
 use std::sync::Arc;
@@ -88,14 +88,7 @@ impl Client {
             Precondition::Absent | Precondition::Match(_)
         );
         let is_retry_safe = is_conditional || self.config().retry.overwrite;
-        RetryState::new(
-            self,
-            if is_retry_safe {
-                RetrySafety::Safe
-            } else {
-                RetrySafety::Unsafe
-            },
-        )
+        RetryState::new(self, RetrySafety::safe_if(is_retry_safe))
     }
 
     pub(super) async fn put(
@@ -441,10 +434,7 @@ pub(super) async fn await_put_response(
 }
 
 fn parse_put_response(link: &Link, reply: Reply) -> Result<StoredWithVersionId, AttemptFailure> {
-    let transport_info = Served {
-        carrier: link.transport_name().to_owned(),
-        fabric: reply.node_transport,
-    };
+    let transport_info = link.served(reply.node_transport);
     match reply.result? {
         Response::Stored { etag, checksums } => Ok((
             Stored {

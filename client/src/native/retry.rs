@@ -68,6 +68,12 @@ pub(super) enum RetrySafety {
     Unsafe,
 }
 
+impl RetrySafety {
+    pub(super) fn safe_if(is_safe: bool) -> Self {
+        if is_safe { Self::Safe } else { Self::Unsafe }
+    }
+}
+
 /// Retry state of one call.
 pub(super) struct RetryState {
     safety: RetrySafety,
@@ -135,10 +141,18 @@ impl RetryState {
         Ok(())
     }
 
-    /// Returns whether an attempt had an unknown outcome, and the last attempt was rejected with
-    /// `code`.
-    pub(super) fn unknown_outcome_then_rejected_with(&self, code: &str) -> bool {
-        self.may_have_applied && self.last_error_code.as_deref() == Some(code)
+    /// Counts a call as successful if an attempt had an unknown outcome, and the last one was
+    /// rejected with `code`, which shows that the change is in place.
+    pub(super) fn ok_if_applied<T: Default>(
+        &self,
+        result: Result<T, Error>,
+        code: &str,
+    ) -> Result<T, Error> {
+        let is_applied = self.may_have_applied && self.last_error_code.as_deref() == Some(code);
+        match result {
+            Err(Error::OutcomeUnknown) if is_applied => Ok(T::default()),
+            result => result,
+        }
     }
 }
 

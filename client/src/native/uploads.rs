@@ -5,7 +5,7 @@ use super::error::{AttemptFailure, Error, unexpected_response};
 use super::link::RequestGrants;
 use super::objects::object_request;
 use super::put::PutCall;
-use super::results::{Completed, Served, Stored};
+use super::results::{Completed, Stored};
 use super::retry::{RetrySafety, RetryState};
 use super::{Client, Route};
 use tenfour_rdma::Frozen;
@@ -122,33 +122,22 @@ impl Client {
                     }
                     let reply = call.wait_for_reply(self.config().answer_deadline).await;
                     let reply = reply.map_err(|_| AttemptFailure::connection_broken(true))?;
-                    let transport_info = Served {
-                        carrier: link.transport_name().to_owned(),
-                        fabric: reply.node_transport,
-                    };
-                    match reply.result? {
-                        Response::Completed { etag, checksum } => Ok((
-                            Completed {
-                                etag,
-                                checksum,
-                                served: transport_info,
-                            },
-                            None,
-                        )),
+                    let served = link.served(reply.node_transport);
+                    let (etag, checksum, version) = match reply.result? {
+                        Response::Completed { etag, checksum } => (etag, checksum, None),
                         Response::VersionCompleted {
                             etag,
                             checksum,
                             version,
-                        } => Ok((
-                            Completed {
-                                etag,
-                                checksum,
-                                served: transport_info,
-                            },
-                            version,
-                        )),
-                        _ => Err(unexpected_response()),
-                    }
+                        } => (etag, checksum, version),
+                        _ => return Err(unexpected_response()),
+                    };
+                    let completed = Completed {
+                        etag,
+                        checksum,
+                        served,
+                    };
+                    Ok((completed, version))
                 }
             }
         };
@@ -163,30 +152,19 @@ impl Client {
         upload_id: &str,
     ) -> Result<(), Error> {
         let mut retry_state = RetryState::new(self, RetrySafety::Safe);
-        loop {
-            let abort_result = match self.choose_route().await {
-                Ok(Route::Http(http)) => http.abort_upload(bucket, key, upload_id).await,
-                Ok(Route::Rdma(link)) => {
-                    let operation = Operation::AbortUpload {
-                        upload: upload_id.to_owned(),
-                    };
-                    self.send_simple_request(&link, object_request(bucket, key, operation), true)
+        let attempt_once = |route| async move {
+            match route {
+                Route::Http(http) => http.abort_upload(bucket, key, upload_id).await,
+                Route::Rdma(link) => {
+                    let upload = upload_id.to_owned();
+                    let request = object_request(bucket, key, Operation::AbortUpload { upload });
+                    self.send_simple_request(&link, request, true)
                         .await
                         .map(drop)
                 }
-                Err(failure) => Err(failure),
-            };
-            let Err(failure) = abort_result else {
-                return Ok(());
-            };
-            match retry_state.wait_for_retry(failure).await {
-                Err(Error::OutcomeUnknown)
-                    if retry_state.unknown_outcome_then_rejected_with("NoSuchUpload") =>
-                {
-                    return Ok(());
-                }
-                result => result?,
             }
-        }
+        };
+        let result = self.with_retries(&mut retry_state, attempt_once).await;
+        retry_state.ok_if_applied(result, "NoSuchUpload")
     }
 }

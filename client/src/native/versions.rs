@@ -2,20 +2,21 @@
 //! the id of the version that they created.
 //!
 //! A request names a version, or asks for the new version's id, with a suffix on the bucket name,
-//! as in `photos?versions`. This suffix is called a selector (`VersionSelector`).
+//! as in `photos?versions`. This suffix is called a selector (`VersionSelector`). It is sent as a
+//! `Target` if the gateway supports that.
 //!
 //! A gateway that is too old to support versioning rejects reads and deletes of a specific version.
 //! Writes to such a gateway succeed, but return no version id.
 
 use super::config::{CompleteOptions, GetOptions, ListOptions, PutOptions};
-use super::error::Error;
+use super::error::{Error, permanent_error};
 use super::link::RequestEvent;
 use super::results::{Completed, Deleted, Got, Head, ListedVersions, Stored};
 use super::retry::{RetrySafety, RetryState};
 use super::{Buffer, Client, Route};
 use tenfour_rdma::Frozen;
 use tenfour_types::BucketName;
-use tenfour_types::native::{NamedPart, Precondition, Refusal, Retry, VersionSelector};
+use tenfour_types::native::{NamedPart, Precondition, VersionSelector};
 
 /// Returns whether `error` means that the gateway is too old to support selectors. Such a gateway
 /// treats the selector as part of the bucket name, and rejects that name as invalid.
@@ -36,11 +37,7 @@ pub(super) fn translate_unsupported_selector_error(
     }
     let message = "The gateway runs an older release that does not support object versioning. Upgrade the gateway, or omit \
          the version id.";
-    Error::Refused(Refusal {
-        code: "NotImplemented".to_owned(),
-        message: message.to_owned(),
-        retry: Retry::Never,
-    })
+    permanent_error("NotImplemented", message.to_owned())
 }
 
 impl Client {
@@ -211,15 +208,7 @@ mod tests {
 
     #[test]
     fn selector_rejected_by_old_gateway_is_reported_as_not_implemented() {
-        let rejection_with_code = |code: &str| {
-            let code = code.to_owned();
-            let message = String::new();
-            Error::Refused(Refusal {
-                code,
-                message,
-                retry: Retry::Never,
-            })
-        };
+        let rejection_with_code = |code: &str| permanent_error(code, String::new());
         let translated_code = |bucket_with_selector: &str, error_code: &str| {
             translate_unsupported_selector_error(
                 bucket_with_selector,

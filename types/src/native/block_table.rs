@@ -167,7 +167,8 @@ mod tests {
             let mut entries = vec![0; kind.table_bytes(data.len())];
             kind.fill_table(seed, &data, &mut entries);
             let table = BlockChecksumTable { kind, seed, object_bytes: data.len(), entries };
-            let (first, second) = (random_indexes[0].index(data.len()), random_indexes[1].index(data.len()));
+            let first = random_indexes[0].index(data.len());
+            let second = random_indexes[1].index(data.len());
             let aligned_byte_range = table.align_to_blocks(first.min(second)..first.max(second) + 1);
             let mut received_bytes = data[aligned_byte_range.clone()].to_vec();
             prop_assert!(table.verify(aligned_byte_range.start, &received_bytes));

@@ -5,7 +5,7 @@
 //! document, so neither can change without the other.
 #![cfg(test)]
 
-use std::fmt::Write as _;
+use crate::rdma_token::HexDisplay;
 use std::iter::once;
 
 const PROTOCOL_DOC: &str = include_str!("../../../docs/PROTOCOL.md");
@@ -36,10 +36,7 @@ pub(crate) fn documented_vector_hex(name: &str) -> String {
 
 /// Formats bytes as lower-case hexadecimal, as in docs/PROTOCOL.md.
 pub(crate) fn to_hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut digits, byte| {
-        let _ = write!(digits, "{byte:02x}");
-        digits
-    })
+    HexDisplay(bytes).to_string()
 }
 
 /// Asserts that each named byte string equals the test vector of that name in docs/PROTOCOL.md.

@@ -1,5 +1,4 @@
-//! Messages from a gateway to a client in the native RDMA protocol. To *grant* memory is to give
-//! the peer RDMA access to it.
+//! Messages from a gateway to a client in the native RDMA protocol.
 #![allow(clippy::large_enum_variant)] // Messages are consumed right after decoding, and never stored.
 
 use crate::direct::{Chunk, DirectReadOffer};

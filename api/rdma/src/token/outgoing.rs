@@ -7,10 +7,11 @@
 
 use super::super::memory::{ClientAllocator, MemoryPermit};
 use super::TransferError;
+use crate::writer::OutgoingChunk;
 use std::collections::VecDeque;
 use tenfour_ops::rejection::Rejection;
 use tenfour_ops::transfer::{BodyStream, ReadError};
-use tenfour_rdma::{Buffer, ForeignCompletion, ForeignPair, OperationError, RemoteAddress};
+use tenfour_rdma::{ForeignCompletion, ForeignPair, OperationError, RemoteAddress};
 use tenfour_types::native::{CHUNK_BYTES, GRANTED_CHUNKS_MAX};
 use thiserror::Error;
 
@@ -76,13 +77,6 @@ struct ClientBufferWriter<'a> {
     immediate_data: Option<u32>,
 }
 
-struct OutgoingChunk {
-    buffer: Buffer,
-    permit: MemoryPermit,
-    filled_bytes: usize,
-    destination_offset: u64,
-}
-
 impl ClientBufferWriter<'_> {
     async fn write_body(&mut self, body: &mut dyn BodyStream) -> Result<(), WriteToClientError> {
         while let Some(data) = body.next().await {
@@ -106,15 +100,7 @@ impl ClientBufferWriter<'_> {
                 }
                 None => self.allocate_chunk().await?,
             };
-            let free_space = chunk
-                .buffer
-                .get_mut(chunk.filled_bytes..)
-                .unwrap_or_default();
-            let (fitting_data, rest) = data.split_at(data.len().min(free_space.len()));
-            if let Some(space) = free_space.get_mut(..fitting_data.len()) {
-                space.copy_from_slice(fitting_data);
-            }
-            chunk.filled_bytes += fitting_data.len();
+            let (fitting_data, rest) = chunk.fill(data);
             self.copied_bytes += fitting_data.len() as u64;
             data = rest;
             if chunk.filled_bytes < chunk.buffer.len() {
@@ -133,29 +119,18 @@ impl ClientBufferWriter<'_> {
         let chunk_len = usize::try_from(self.body_len - self.copied_bytes)
             .unwrap_or(usize::MAX)
             .min(CHUNK_BYTES);
-        let destination_offset = self.copied_bytes;
         loop {
             if self.pending_writes.len() < GRANTED_CHUNKS_MAX
                 && let Some((buffer, permit)) = self.allocator.try_lease(chunk_len)
             {
-                return Ok(OutgoingChunk {
-                    buffer,
-                    permit,
-                    filled_bytes: 0,
-                    destination_offset,
-                });
+                return Ok(OutgoingChunk::new(buffer, permit, self.copied_bytes));
             }
             if !self.wait_for_oldest_write().await? {
                 let lease_result = self.allocator.lease(chunk_len).await;
                 let (buffer, permit) = lease_result.map_err(|_| {
                     TransferError::ResourcesExhausted("no registered memory is available")
                 })?;
-                return Ok(OutgoingChunk {
-                    buffer,
-                    permit,
-                    filled_bytes: 0,
-                    destination_offset,
-                });
+                return Ok(OutgoingChunk::new(buffer, permit, self.copied_bytes));
             }
         }
     }

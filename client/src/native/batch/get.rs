@@ -5,7 +5,7 @@ use super::{
     GetItem, GotItem, GotMany, INDIVIDUAL_REQUESTS_IN_FLIGHT_MAX, OutageLatch, check_item_count,
 };
 use crate::native::config::GetOptions;
-use crate::native::error::{AttemptFailure, Error, unexpected_response};
+use crate::native::error::{AttemptFailure, Error, permanent_error, unexpected_response};
 use crate::native::link::{
     GRANT_BYTES_MAX, GRANT_TTL, Link, RequestEvent, RequestGrants, UnsentRequest,
 };
@@ -20,7 +20,7 @@ use tenfour_types::limits::KEY_BYTES_MAX;
 use tenfour_types::native::batch::{
     BUFFER_TOO_SMALL, ItemResult, ReadItem, buffer_too_small_message, split_into_messages,
 };
-use tenfour_types::native::{Operation, Refusal, Response, Retry, ToGateway};
+use tenfour_types::native::{Operation, Response, ToGateway};
 
 /// Initial buffer size for reading one item with its own request, when the item's size is not known
 /// yet.
@@ -326,10 +326,7 @@ impl BatchReader<'_> {
             }
         };
         self.buffer = reply.grants.revoke_into_buffer().await;
-        self.batch_result.served = Served {
-            carrier: link.transport_name().to_owned(),
-            fabric: reply.node_transport,
-        };
+        self.batch_result.served = link.served(reply.node_transport);
         match reply.result? {
             Response::BatchDone if item_results.len() == item_indexes.len() => {
                 Ok(Some(item_results))
@@ -379,11 +376,8 @@ impl BatchReader<'_> {
     fn record_buffer_too_small(&mut self, item_index: usize, item_bytes: u64) {
         self.batch_result.missing_bytes =
             self.batch_result.missing_bytes.saturating_add(item_bytes);
-        self.batch_result.items[item_index] = Err(Error::Refused(Refusal {
-            code: BUFFER_TOO_SMALL.to_owned(),
-            message: buffer_too_small_message(item_bytes),
-            retry: Retry::Never,
-        }));
+        let message = buffer_too_small_message(item_bytes);
+        self.batch_result.items[item_index] = Err(permanent_error(BUFFER_TOO_SMALL, message));
     }
 
     /// Reads the items in `single_get_indexes` with one GET each, and copies them into the buffer.

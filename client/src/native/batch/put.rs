@@ -10,7 +10,7 @@ use crate::native::error::{AttemptFailure, Error, unexpected_response};
 use crate::native::link::{Link, RequestEvent, RequestGrants};
 use crate::native::objects::object_request;
 use crate::native::put::PutCall;
-use crate::native::results::{Served, Stored};
+use crate::native::results::Stored;
 use crate::native::retry::{RetrySafety, RetryState};
 use crate::native::{Client, Route};
 use futures::StreamExt as _;
@@ -221,10 +221,7 @@ impl Client {
         if reply.result? != Response::BatchDone || item_results.len() != item_count {
             return Err(protocol_failure());
         }
-        let transport_info = Served {
-            carrier: link.transport_name().to_owned(),
-            fabric: reply.node_transport,
-        };
+        let transport_info = link.served(reply.node_transport);
         let results = item_results
             .into_iter()
             .map(|item_result| match item_result.result? {

@@ -122,10 +122,7 @@ async fn finish_read(
         .map(|buffer| buffer.verified_prefix_len().unwrap_or(0));
     let (grants, result) = match reply {
         Ok(reply) => {
-            let transport_info = Served {
-                carrier: link.transport_name().to_owned(),
-                fabric: reply.node_transport,
-            };
+            let transport_info = link.served(reply.node_transport);
             let result = reply.result.map(|response| ReadResponse {
                 response,
                 served: transport_info,
