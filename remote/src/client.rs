@@ -230,7 +230,8 @@ impl Request<'_> {
     /// Sets a body that the signature covers.
     pub fn body(mut self, bytes: impl Into<Bytes>) -> Self {
         let bytes = bytes.into();
-        (self.payload_hash, self.body_bytes) = (sigv4::sha256_hex(&bytes), bytes.len() as u64);
+        self.payload_hash = sigv4::sha256_hex(&bytes);
+        self.body_bytes = bytes.len() as u64;
         self.body = bytes;
         self
     }
@@ -243,7 +244,8 @@ impl Request<'_> {
         chunks: impl Stream<Item = Result<Bytes, E>> + Send + 'static,
     ) -> Self {
         let frames = chunks.map(|chunk| chunk.map(Frame::data).map_err(Into::into));
-        (self.payload_hash, self.body_bytes) = (sigv4::payload_hash(None), body_bytes);
+        self.payload_hash = sigv4::payload_hash(None);
+        self.body_bytes = body_bytes;
         self.streamed_body = Some(UnsyncBoxBody::new(StreamBody::new(frames)));
         self.is_idempotent = false;
         self

@@ -146,7 +146,8 @@ impl RequestState {
                 Some(item_context) => item_context.clone(),
                 None => RequestContext::new(None, &audit_context.request_id),
             };
-            (self.audit.path, self.audit.item_index) = (percent_encode(path), item_index);
+            self.audit.path = percent_encode(path);
+            self.audit.item_index = item_index;
         }
     }
 }

@@ -308,7 +308,8 @@ impl ClientCore {
             if response.bytes != chunk_region_end - chunk_region_start {
                 return Err(Error::Broken);
             }
-            (start, last_response) = (chunk_object_end, Some(response));
+            start = chunk_object_end;
+            last_response = Some(response);
         }
         Ok(last_response)
     }

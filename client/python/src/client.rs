@@ -103,7 +103,9 @@ impl NativeClient {
         let parse_endpoint = |text: &String| text.parse::<Endpoint>();
         let endpoints: Result<Vec<Endpoint>, _> = endpoints.iter().map(parse_endpoint).collect();
         config.endpoints = endpoints.map_err(|error| PyValueError::new_err(error.to_string()))?;
-        (config.fallback_http, config.region, config.pool_bytes) = (http, region, pool_bytes);
+        config.fallback_http = http;
+        config.region = region;
+        config.pool_bytes = pool_bytes;
         config.tunables.traffic_class = traffic_class;
         config.encryption = wire_encryption.parse().map_err(|error| {
             PyValueError::new_err(format!("invalid wire_encryption option: {error}"))
@@ -111,7 +113,8 @@ impl NativeClient {
         config.customer_key = customer_key.map(parse_customer_key).transpose()?;
         config.connect_deadline = parse_timeout(connect_timeout_s)?;
         config.answer_deadline = parse_timeout(answer_timeout_s)?;
-        (config.retry.attempts_max, config.retry.overwrite) = (attempts, overwrite);
+        config.retry.attempts_max = attempts;
+        config.retry.overwrite = overwrite;
         config.retry.patience = Duration::try_from_secs_f64(patience_s).map_err(|_| {
             PyValueError::new_err(format!(
                 "invalid retry timeout (the patience option): {patience_s} seconds; it must be finite and \

@@ -97,7 +97,8 @@ impl NodeLinks {
     pub(super) fn set_endpoints(&self, node_id: NodeId, endpoints: Vec<String>) {
         let mut state = self.lock_state();
         let node = state.nodes.entry(node_id).or_default();
-        (node.endpoints, node.backoff_and_retry_time) = (endpoints, None);
+        node.endpoints = endpoints;
+        node.backoff_and_retry_time = None;
     }
 
     pub(super) fn get(&self, node_id: NodeId) -> Option<NodeLink> {
@@ -189,7 +190,8 @@ impl NodeLinks {
     fn record_link(&self, node_id: NodeId, link: NodeLink) {
         let mut state = self.lock_state();
         if let Some(node) = state.nodes.get_mut(&node_id) {
-            (node.link, node.backoff_and_retry_time) = (Some(link), None);
+            node.link = Some(link);
+            node.backoff_and_retry_time = None;
             state.direct_reads_suspended_until = None;
         }
     }
@@ -206,7 +208,8 @@ impl NodeLinks {
                 (2 * delay).min(INITIAL_AND_MAX_BACKOFF.1)
             });
         let retry_at = Instant::now() + delay.scaled();
-        (node.link, node.backoff_and_retry_time) = (None, Some((delay, retry_at)));
+        node.link = None;
+        node.backoff_and_retry_time = Some((delay, retry_at));
         if state.nodes.values().all(|node| node.live_link().is_none()) {
             state.direct_reads_suspended_until = Some(retry_at);
         }

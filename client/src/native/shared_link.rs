@@ -132,7 +132,8 @@ impl SharedLink {
                 .last_failover_time
                 .is_none_or(|time| time.elapsed() >= RECONNECT_INTERVAL)
         {
-            (self.current_link, self.last_failover_time) = (None, Some(Instant::now()));
+            self.current_link = None;
+            self.last_failover_time = Some(Instant::now());
             self.first_endpoint_index = (self.first_endpoint_index + 1) % endpoint_count;
         }
     }

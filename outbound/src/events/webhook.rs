@@ -42,7 +42,8 @@ impl Webhook {
     /// Posts a message. Any 2xx status counts as delivered.
     pub async fn send(&self, message: Bytes) -> Result<(), SendError> {
         let mut request = Request::new(Full::new(message));
-        (*request.method_mut(), *request.uri_mut()) = (Method::POST, self.url.clone());
+        *request.method_mut() = Method::POST;
+        *request.uri_mut() = self.url.clone();
         let headers = request.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
         headers.insert(USER_AGENT, HeaderValue::from_static("tenfour"));

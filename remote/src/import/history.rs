@@ -192,7 +192,8 @@ impl<'a> SourceScan<'a> {
             let is_last_page = is_query_done && self.later_queries.as_slice().is_empty();
             self.query.continuation_params = continuation_params;
             if is_query_done && let Some(next_query) = self.later_queries.next() {
-                (self.query, self.last_listed_key) = (next_query, None);
+                self.query = next_query;
+                self.last_listed_key = None;
             }
             if !is_query_done
                 && self.query.with_versions

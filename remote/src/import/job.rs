@@ -74,7 +74,8 @@ impl Import {
             error = self.write_checkpoints(&progress, &limiter) => Err(error),
         };
         let mut progress = progress.into_inner();
-        (progress.versions_per_second, progress.bytes_per_second) = (0, 0);
+        progress.versions_per_second = 0;
+        progress.bytes_per_second = 0;
         progress.error = result
             .as_ref()
             .err()
@@ -117,7 +118,8 @@ impl Import {
                 count_scan.version_count += history.versions.len() as u64;
                 count_scan.bytes = count_scan.bytes.saturating_add(history.total_bytes());
             }
-            (count_scan.last_key, count_scan.is_done) = (page.resume_after, is_done);
+            count_scan.last_key = page.resume_after;
+            count_scan.is_done = is_done;
         }
         Ok(())
     }

@@ -331,7 +331,8 @@ impl QueueWorker {
             .await?
             .is_ok()
         {
-            (self.backlog.error, self.error_reported_at) = (error, Some(Instant::now()));
+            self.backlog.error = error;
+            self.error_reported_at = Some(Instant::now());
         }
         Ok(())
     }

@@ -132,7 +132,8 @@ impl SessionContext {
         };
         let (mut item_state, access_result) =
             self.start_item(batch_access_request, batch_state, item_index, &request);
-        (item_state.item_body, item_state.customer_key) = (body, batch_state.customer_key.clone());
+        item_state.item_body = body;
+        item_state.customer_key = batch_state.customer_key.clone();
         let result = match access_result {
             Ok(access) => {
                 let key_and_version = (request.key.as_str(), VersionSelector::None);
