@@ -3,13 +3,32 @@
 
 use hyper::StatusCode;
 use hyper::header::{HeaderName, HeaderValue};
-use s3s::{S3Error, S3ErrorCode};
+use s3s::{S3Error, S3ErrorCode, S3Response};
 use std::borrow::Cow;
 pub use tenfour_ops::rejection::Rejection;
+
+pub(crate) type HandlerResult<T, E = Rejection> = Result<S3Response<T>, E>;
+
+/// A rejection, or a 304 Not Modified, which the S3 library also treats as an error.
+pub(crate) struct ErrorResponse(pub S3Error);
+
+impl<E: Into<Rejection>> From<E> for ErrorResponse {
+    fn from(error: E) -> Self {
+        Self(to_s3_error(error))
+    }
+}
 
 /// Creates an error with a standard S3 error code. The code determines the HTTP status.
 pub fn rejection(code: S3ErrorCode, message: impl Into<Cow<'static, str>>) -> Rejection {
     Rejection::new(code.as_str().to_owned(), message)
+}
+
+pub fn invalid_argument(message: impl Into<Cow<'static, str>>) -> Rejection {
+    Rejection::new("InvalidArgument", message)
+}
+
+pub fn invalid_request(message: impl Into<Cow<'static, str>>) -> Rejection {
+    Rejection::new("InvalidRequest", message)
 }
 
 /// Creates an error with a code that the S3 library does not know.
@@ -72,128 +91,67 @@ mod tests {
     use tenfour_ops::OpError;
     use tenfour_ops::transfer::{AccessError, ReadError, SourceError, WriteError};
 
-    fn s3_code_and_status(error: impl Into<Rejection>) -> (String, u16) {
+    #[track_caller]
+    fn assert_error(error: impl Into<Rejection>, code: &str, status: u16) {
         let error = to_s3_error(error);
-        (
-            error.code().as_str().to_owned(),
-            error.status_code().map_or(0, |status| status.as_u16()),
-        )
+        assert_eq!(error.code().as_str(), code);
+        assert_eq!(error.status_code().unwrap().as_u16(), status);
     }
 
     #[test]
     fn codes_and_statuses_match_s3() {
-        let assert_code_and_status = |(code, status_code): (String, u16), expected: (&str, u16)| {
-            assert_eq!((code.as_str(), status_code), expected);
-        };
-        assert_code_and_status(
-            s3_code_and_status(AccessError::Denied),
-            ("AccessDenied", 403),
+        assert_error(AccessError::Denied, "AccessDenied", 403);
+        assert_error(AccessError::NoSuchBucket, "NoSuchBucket", 404);
+        assert_error(
+            AccessError::QuotaExceeded(String::new()),
+            "QuotaExceeded",
+            403,
         );
-        assert_code_and_status(
-            s3_code_and_status(AccessError::NoSuchBucket),
-            ("NoSuchBucket", 404),
+        assert_error(SourceError::Truncated, "IncompleteBody", 400);
+        assert_error(SourceError::Md5Mismatch, "BadDigest", 400);
+        assert_error(SourceError::ChecksumMismatch("crc32"), "BadDigest", 400);
+        assert_error(
+            SourceError::SignatureMismatch,
+            "XAmzContentSHA256Mismatch",
+            400,
         );
-        assert_code_and_status(
-            s3_code_and_status(AccessError::QuotaExceeded(String::new())),
-            ("QuotaExceeded", 403),
+        assert_error(SourceError::TimedOut, "RequestTimeout", 400);
+        assert_error(WriteError::PreconditionFailed, "PreconditionFailed", 412);
+        assert_error(
+            WriteError::DisksFull(String::new()),
+            "InsufficientStorage",
+            507,
         );
-        assert_code_and_status(
-            s3_code_and_status(SourceError::Truncated),
-            ("IncompleteBody", 400),
+        assert_error(WriteError::OutcomeUnknown, "InternalError", 500);
+        assert_error(WriteError::Overloaded, "SlowDown", 503);
+        assert_error(
+            WriteError::DisksUnavailable(String::new()),
+            "ServiceUnavailable",
+            503,
         );
-        assert_code_and_status(
-            s3_code_and_status(SourceError::Md5Mismatch),
-            ("BadDigest", 400),
+        assert_error(ReadError::NoSuchKey, "NoSuchKey", 404);
+        assert_error(ReadError::InvalidRange { size: 1 }, "InvalidRange", 416);
+        assert_error(ReadError::NoSuchPart, "InvalidPart", 400);
+        assert_error(ClusterRejection::BucketExists, "BucketAlreadyExists", 409);
+        assert_error(
+            ClusterRejection::BucketOwnedByYou,
+            "BucketAlreadyOwnedByYou",
+            409,
         );
-        assert_code_and_status(
-            s3_code_and_status(SourceError::ChecksumMismatch("crc32")),
-            ("BadDigest", 400),
+        assert_error(OpError::BucketNotEmpty, "BucketNotEmpty", 409);
+        assert_error(OpError::InvalidPartOrder, "InvalidPartOrder", 400);
+        assert_error(OpError::PartTooSmall(1), "EntityTooSmall", 400);
+        assert_error(not_implemented("x"), "NotImplemented", 501);
+        assert_error(
+            KeyError::NoSuchKey("k".into()),
+            "KMS.NotFoundException",
+            400,
         );
-        assert_code_and_status(
-            s3_code_and_status(SourceError::SignatureMismatch),
-            ("XAmzContentSHA256Mismatch", 400),
-        );
-        assert_code_and_status(
-            s3_code_and_status(SourceError::TimedOut),
-            ("RequestTimeout", 400),
-        );
-        assert_code_and_status(
-            s3_code_and_status(WriteError::PreconditionFailed),
-            ("PreconditionFailed", 412),
-        );
-        assert_code_and_status(
-            s3_code_and_status(WriteError::DisksFull(String::new())),
-            ("InsufficientStorage", 507),
-        );
-        assert_code_and_status(
-            s3_code_and_status(WriteError::OutcomeUnknown),
-            ("InternalError", 500),
-        );
-        assert_code_and_status(
-            s3_code_and_status(WriteError::Overloaded),
-            ("SlowDown", 503),
-        );
-        assert_code_and_status(
-            s3_code_and_status(WriteError::DisksUnavailable(String::new())),
-            ("ServiceUnavailable", 503),
-        );
-        assert_code_and_status(s3_code_and_status(ReadError::NoSuchKey), ("NoSuchKey", 404));
-        assert_code_and_status(
-            s3_code_and_status(ReadError::InvalidRange { size: 1 }),
-            ("InvalidRange", 416),
-        );
-        assert_code_and_status(
-            s3_code_and_status(ReadError::NoSuchPart),
-            ("InvalidPart", 400),
-        );
-        assert_code_and_status(
-            s3_code_and_status(ClusterRejection::BucketExists),
-            ("BucketAlreadyExists", 409),
-        );
-        assert_code_and_status(
-            s3_code_and_status(ClusterRejection::BucketOwnedByYou),
-            ("BucketAlreadyOwnedByYou", 409),
-        );
-        assert_code_and_status(
-            s3_code_and_status(OpError::BucketNotEmpty),
-            ("BucketNotEmpty", 409),
-        );
-        assert_code_and_status(
-            s3_code_and_status(OpError::InvalidPartOrder),
-            ("InvalidPartOrder", 400),
-        );
-        assert_code_and_status(
-            s3_code_and_status(OpError::PartTooSmall(1)),
-            ("EntityTooSmall", 400),
-        );
-        assert_code_and_status(
-            s3_code_and_status(not_implemented("x")),
-            ("NotImplemented", 501),
-        );
-        assert_code_and_status(
-            s3_code_and_status(KeyError::NoSuchKey("k".into())),
-            ("KMS.NotFoundException", 400),
-        );
-        assert_code_and_status(
-            s3_code_and_status(KeyError::Disabled("k".into())),
-            ("KMS.DisabledException", 400),
-        );
-        assert_code_and_status(
-            s3_code_and_status(KeyError::Unavailable("x".into())),
-            ("ServiceUnavailable", 503),
-        );
-        assert_code_and_status(
-            s3_code_and_status(KeyError::WrongCustomerKey),
-            ("AccessDenied", 403),
-        );
-        assert_code_and_status(
-            s3_code_and_status(KeyError::CustomerKeyNeeded),
-            ("InvalidRequest", 400),
-        );
-        assert_code_and_status(
-            s3_code_and_status(KeyError::NoMasterKey),
-            ("NotImplemented", 501),
-        );
+        assert_error(KeyError::Disabled("k".into()), "KMS.DisabledException", 400);
+        assert_error(KeyError::Unavailable("x".into()), "ServiceUnavailable", 503);
+        assert_error(KeyError::WrongCustomerKey, "AccessDenied", 403);
+        assert_error(KeyError::CustomerKeyNeeded, "InvalidRequest", 400);
+        assert_error(KeyError::NoMasterKey, "NotImplemented", 501);
     }
 
     #[test]

@@ -4,7 +4,7 @@
 //!
 //! Most checksums are stored with the object. A *transient* checksum is verified but not stored.
 
-use crate::errors::{self, Rejection};
+use crate::errors::{self, Rejection, invalid_request};
 use crate::query::Query;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -77,13 +77,13 @@ impl ExpectedDigests {
             (Some(sdk_algorithm), Some(supplied_algorithm))
                 if sdk_algorithm != supplied_algorithm =>
             {
-                return Err(invalid_request_error(
+                return Err(invalid_request(
                     "Value for x-amz-sdk-checksum-algorithm header does not match the algorithm \
                      of the checksum provided.",
                 ));
             }
             (Some(ChecksumAlgorithm::Transient(_)), None) => {
-                return Err(invalid_request_error(
+                return Err(invalid_request(
                     "x-amz-sdk-checksum-algorithm specified, but no corresponding \
                      x-amz-checksum-* or x-amz-trailer headers were found.",
                 ));
@@ -167,7 +167,7 @@ impl ExpectedDigests {
 /// CompleteMultipartUpload.
 pub fn reject_transient_checksums(headers: &HeaderMap) -> Result<(), Rejection> {
     match checksum_headers(headers).find(|(name, _)| checksum::parse_kind(name).is_none()) {
-        Some((name, _)) => Err(invalid_request_error(format!(
+        Some((name, _)) => Err(invalid_request(format!(
             "{CHECKSUM_HEADER_PREFIX}{name} cannot be verified for this request. Use an algorithm that is stored \
              with objects: CRC32, CRC32C, CRC64NVME, SHA1 or SHA256."
         ))),
@@ -176,13 +176,9 @@ pub fn reject_transient_checksums(headers: &HeaderMap) -> Result<(), Rejection> 
 }
 
 fn multiple_checksums_error() -> Rejection {
-    invalid_request_error(
+    invalid_request(
         "Expecting a single x-amz-checksum- header. Multiple checksum Types are not allowed.",
     )
-}
-
-fn invalid_request_error(message: impl Into<std::borrow::Cow<'static, str>>) -> Rejection {
-    errors::rejection(S3ErrorCode::InvalidRequest, message)
 }
 
 fn parse_content_md5(headers: &HeaderMap) -> Result<Option<[u8; 16]>, Rejection> {
@@ -222,7 +218,7 @@ fn parse_checksum_header(
         return Err(multiple_checksums_error());
     }
     let algorithm = ChecksumAlgorithm::parse(algorithm_name).ok_or_else(|| {
-        invalid_request_error(format!(
+        invalid_request(format!(
             "The checksum algorithm of the header {CHECKSUM_HEADER_PREFIX}{algorithm_name} is not supported. Use another \
              algorithm."
         ))
@@ -278,7 +274,7 @@ fn parse_trailer_header(headers: &HeaderMap) -> Result<Option<ChecksumAlgorithm>
         .and_then(ChecksumAlgorithm::parse)
     {
         Some(algorithm) => Ok(Some(algorithm)),
-        None => Err(invalid_request_error(
+        None => Err(invalid_request(
             "The value specified in the x-amz-trailer header is not supported",
         )),
     }
@@ -293,7 +289,7 @@ fn parse_sdk_algorithm(headers: &HeaderMap) -> Result<Option<ChecksumAlgorithm>,
     };
     match ChecksumAlgorithm::parse(value.to_str().unwrap_or_default()) {
         Some(algorithm) => Ok(Some(algorithm)),
-        None => Err(invalid_request_error(
+        None => Err(invalid_request(
             "Value for x-amz-sdk-checksum-algorithm header is invalid.",
         )),
     }

@@ -16,7 +16,7 @@ use hyper::header::{
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, StatusCode};
 use parking_lot::Mutex;
-use s3s::{Body, HttpResponse, S3ErrorCode};
+use s3s::{Body, HttpResponse};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_ops::Backend;
@@ -192,10 +192,7 @@ fn parse_requested_header_names(headers: &HeaderMap) -> Result<Vec<String>, Reje
     let mut header_names = Vec::new();
     for value in headers.get_all(ACCESS_CONTROL_REQUEST_HEADERS) {
         let text = value.to_str().map_err(|_| {
-            errors::rejection(
-                S3ErrorCode::InvalidRequest,
-                "Access-Control-Request-Headers contains invalid characters.",
-            )
+            errors::invalid_request("Access-Control-Request-Headers contains invalid characters.")
         })?;
         let names = text
             .split(',')

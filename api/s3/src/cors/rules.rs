@@ -165,8 +165,7 @@ pub fn validate_cors_config(config: &CORSConfiguration) -> Result<(), Rejection>
     if config.cors_rules.is_empty() {
         return malformed_xml_error();
     }
-    let invalid_request_error =
-        |message: String| Err(errors::rejection(S3ErrorCode::InvalidRequest, message));
+    let invalid_request_error = |message: String| Err(errors::invalid_request(message));
     if config.cors_rules.len() > RULES_MAX {
         return invalid_request_error(format!(
             "The number of CORS rules should not exceed allowed limit of {RULES_MAX} rules."
@@ -183,7 +182,7 @@ pub fn validate_cors_config(config: &CORSConfiguration) -> Result<(), Rejection>
         {
             let message =
                 format!("ID length should not exceed allowed limit of {RULE_ID_CHARS_MAX}");
-            return Err(errors::rejection(S3ErrorCode::InvalidArgument, message));
+            return Err(errors::invalid_argument(message));
         }
         if let Some(method) = rule
             .allowed_methods

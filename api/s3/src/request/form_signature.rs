@@ -5,7 +5,7 @@ use super::auth::conditions::form_signature_conditions;
 use super::form::FormFields;
 use super::normalize::dates;
 use super::signature::{RequestRules, SigV2};
-use crate::errors::{self, Rejection};
+use crate::errors::{self, Rejection, invalid_argument};
 use aws_lc_rs::hmac;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -77,7 +77,7 @@ pub fn required_field<'a>(fields: &'a FormFields, name: &str) -> Result<&'a str,
         .get(&name.to_ascii_lowercase())
         .map(String::as_str)
         .ok_or_else(|| {
-            invalid_argument_error(format!(
+            invalid_argument(format!(
                 "Bucket POST must contain a field named '{name}'. If it is specified, please check \
              the order of the fields."
             ))
@@ -91,7 +91,7 @@ fn parse_and_check_credential<'a>(
     rules: &RequestRules,
 ) -> Result<(&'a str, [&'a str; 4]), Rejection> {
     if required_field(fields, "x-amz-algorithm")?.trim() != ALGORITHM {
-        return Err(invalid_argument_error(
+        return Err(invalid_argument(
             "X-Amz-Algorithm only supports \"AWS4-HMAC-SHA256\".".to_owned(),
         ));
     }
@@ -109,21 +109,20 @@ fn parse_and_check_credential<'a>(
     else {
         let message = "The x-amz-credential field is malformed; expecting \"<access \
              key>/YYYYMMDD/<region>/s3/aws4_request\".";
-        return Err(invalid_argument_error(message.to_owned()));
+        return Err(invalid_argument(message.to_owned()));
     };
     if region != rules.region {
         let message = format!(
             "The region '{region}' in x-amz-credential is wrong; expecting '{}'.",
             rules.region
         );
-        return Err(invalid_argument_error(message)
-            .with_header(errors::BUCKET_REGION_HEADER, &rules.region));
+        return Err(
+            invalid_argument(message).with_header(errors::BUCKET_REGION_HEADER, &rules.region)
+        );
     }
     let signed_at = dates::parse(required_field(fields, "x-amz-date")?);
     let signed_at = signed_at.ok_or_else(|| {
-        invalid_argument_error(
-            "The x-amz-date field must be formatted as YYYYMMDDTHHMMSSZ.".to_owned(),
-        )
+        invalid_argument("The x-amz-date field must be formatted as YYYYMMDDTHHMMSSZ.".to_owned())
     })?;
     // The signing key is derived from the date in the credential, so that date must be recent too.
     let signing_key_date = dates::parse(&format!("{credential_date}T120000Z"));
@@ -154,8 +153,4 @@ async fn fetch_secret_key(
             error.message().unwrap_or_default().to_owned(),
         )
     })
-}
-
-fn invalid_argument_error(message: String) -> Rejection {
-    errors::rejection(S3ErrorCode::InvalidArgument, message)
 }

@@ -207,7 +207,7 @@ fn reject_duplicate_headers(headers: &HeaderMap) -> Result<(), Rejection> {
     {
         Some(name) => {
             let message = format!("The header {name} was sent more than once.");
-            Err(errors::rejection(S3ErrorCode::InvalidRequest, message))
+            Err(errors::invalid_request(message))
         }
         None => Ok(()),
     }
@@ -259,10 +259,9 @@ fn parse_numeric_header(headers: &HeaderMap, name: &str) -> Result<Option<u64>, 
         .filter(|text| text.bytes().all(|byte| byte.is_ascii_digit()));
     match digits.and_then(|text| text.parse().ok()) {
         Some(number) => Ok(Some(number)),
-        None => Err(errors::rejection(
-            S3ErrorCode::InvalidArgument,
-            format!("The header {name} must be a non-negative integer."),
-        )),
+        None => Err(errors::invalid_argument(format!(
+            "The header {name} must be a non-negative integer."
+        ))),
     }
 }
 
@@ -281,7 +280,7 @@ fn parse_payload_info(
     };
     if framing != Framing::Plain && !is_chunked_encoding_allowed {
         let message = "Chunked payloads must be authenticated by the Authorization header.";
-        return Err(errors::rejection(S3ErrorCode::InvalidRequest, message));
+        return Err(errors::invalid_request(message));
     }
     let size = match framing {
         Framing::Plain => body_len,
@@ -320,7 +319,7 @@ fn parse_framing_and_sha256(headers: &HeaderMap) -> Result<(Framing, Option<[u8;
                 let message = "x-amz-content-sha256 must be UNSIGNED-PAYLOAD, \
                      STREAMING-UNSIGNED-PAYLOAD-TRAILER, STREAMING-AWS4-HMAC-SHA256-PAYLOAD, \
                      STREAMING-AWS4-HMAC-SHA256-PAYLOAD-TRAILER, or a valid sha256 value.";
-                return Err(errors::rejection(S3ErrorCode::InvalidArgument, message));
+                return Err(errors::invalid_argument(message));
             }
             (Framing::Plain, Some(sha256))
         }

@@ -5,7 +5,6 @@ pub use super::unsupported::{check_append_headers, check_headers as reject_unsup
 use crate::errors::{self, Rejection};
 use hyper::HeaderMap;
 use hyper::header::HeaderName;
-use s3s::S3ErrorCode;
 use tenfour_access::acl_request::{AclError, RequestedAcl, is_acl_header};
 use tenfour_ops::encoded_words;
 use tenfour_ops::headers::{USER_METADATA_PREFIX, is_stored, validate};
@@ -46,12 +45,8 @@ pub fn joined_header_values(headers: &HeaderMap, name: &str) -> Option<String> {
 fn stored_value(headers: &HeaderMap, name: &HeaderName) -> Result<Option<String>, Rejection> {
     let mut joined_value = String::new();
     for value in headers.get_all(name) {
-        let text = std::str::from_utf8(value.as_bytes()).map_err(|_| {
-            errors::rejection(
-                S3ErrorCode::InvalidArgument,
-                format!("The header {name} is not UTF-8."),
-            )
-        })?;
+        let text = std::str::from_utf8(value.as_bytes())
+            .map_err(|_| errors::invalid_argument(format!("The header {name} is not UTF-8.")))?;
         if !joined_value.is_empty() {
             joined_value.push(',');
         }

@@ -11,7 +11,6 @@ use crate::errors::{self, Rejection};
 use crate::query::Query;
 use hyper::header::{HeaderName, HeaderValue};
 use hyper::{HeaderMap, Method};
-use s3s::S3ErrorCode;
 use tenfour_ops::headers::is_stored;
 
 /// `x-amz-*` query parameters that are not hoisted headers, because they describe the signature,
@@ -69,7 +68,7 @@ pub fn merge_amz_parameters(headers: &mut HeaderMap, query: &Query) -> Result<()
                 let message = format!(
                     "The header {name} conflicts with the query parameter of the same name."
                 );
-                return Err(errors::rejection(S3ErrorCode::InvalidRequest, message));
+                return Err(errors::invalid_request(message));
             }
         }
     }
@@ -134,6 +133,6 @@ pub fn parse_header(name: &str, value: &str) -> Result<(HeaderName, HeaderValue)
                 "The name or value of {name:?} contains characters that are not valid in an HTTP \
              header."
             );
-            errors::rejection(S3ErrorCode::InvalidArgument, message)
+            errors::invalid_argument(message)
         })
 }

@@ -164,7 +164,7 @@ pub fn reject_misparsed_list_objects(
          (`tenfour up --domain`), or configure the client to use path-style addressing.",
         host_header(headers)
     );
-    Err(errors::rejection(S3ErrorCode::InvalidRequest, message))
+    Err(errors::invalid_request(message))
 }
 
 /// Checks that creating `bucket` would not make the request's own host name unusable. That happens
@@ -193,7 +193,7 @@ pub fn check_bucket_name_against_host(
          would be ambiguous and would be rejected. Choose another bucket name, or first set \
          `domain = \"{host_without_port}\"` in the gateway's configuration (`tenfour up --domain {host_without_port}`)."
     );
-    Err(errors::rejection(S3ErrorCode::InvalidRequest, message))
+    Err(errors::invalid_request(message))
 }
 
 /// A host name split into a leading bucket name and the rest.
@@ -234,7 +234,7 @@ impl BucketPrefixedHost {
              use path-style addressing. If '{host}' is the gateway's own name, set `domain` to \
              '{host}'."
         );
-        errors::rejection(S3ErrorCode::InvalidRequest, message)
+        errors::invalid_request(message)
     }
 }
 

@@ -142,13 +142,13 @@ pub fn classify_and_check_signature(
     {
         let message = "Only one auth mechanism allowed; only the X-Amz-Algorithm query parameter, Signature \
              query string parameter or the Authorization header should be specified";
-        return Err(errors::rejection(S3ErrorCode::InvalidArgument, message));
+        return Err(errors::invalid_argument(message));
     }
     if detect_form_upload(parts, query)? {
         if authorization.is_some() || is_presigned_v4 || is_presigned_v2 {
             let message = "A POST form must be signed in its fields only, not in a header or the query \
                  string.";
-            return Err(errors::rejection(S3ErrorCode::InvalidArgument, message));
+            return Err(errors::invalid_argument(message));
         }
         check_required_headers_signed(&parts.headers, &[])?;
         return Ok(SignatureKind::Form);
@@ -163,7 +163,7 @@ pub fn classify_and_check_signature(
             if !authorization_header.contains(':') {
                 let message =
                     "AWS authorization header is invalid. Expected AwsAccessKeyId:signature";
-                return Err(errors::rejection(S3ErrorCode::InvalidArgument, message));
+                return Err(errors::invalid_argument(message));
             }
             check_clock_skew(&parts.headers, OffsetDateTime::now_utc())?;
             Ok(SignatureKind::HeaderV2)
@@ -217,7 +217,7 @@ fn check_sigv2(
              AWS4-HMAC-SHA256. To accept SigV2, set `sigv2 = \"{required_setting}\"` in the gateway's \
              configuration (`tenfour up --sigv2 {required_setting}`)."
         );
-        return Err(errors::rejection(S3ErrorCode::InvalidRequest, message));
+        return Err(errors::invalid_request(message));
     }
     if parts.headers.contains_key(RDMA_INFO_HEADER) {
         let message = format!(
@@ -300,7 +300,7 @@ fn reject_duplicate_parameters(query: &Query) -> Result<(), Rejection> {
     if query.has_duplicates() {
         let message =
             "A parameter appears more than once in the query of a request signed with SigV2.";
-        return Err(errors::rejection(S3ErrorCode::InvalidArgument, message));
+        return Err(errors::invalid_argument(message));
     }
     Ok(())
 }
@@ -583,7 +583,7 @@ fn detect_form_upload(parts: &Parts, query: &Query) -> Result<bool, Rejection> {
     }
     if media_type != "multipart/form-data" {
         let message = "The Content-Type of a form must be multipart/form-data.";
-        return Err(errors::rejection(S3ErrorCode::InvalidRequest, message));
+        return Err(errors::invalid_request(message));
     }
     Ok(true)
 }

@@ -247,8 +247,11 @@ impl Server {
                 () = &mut revocation_checks => unreachable!("the revocation checks never end"),
                 accept_result = accept_future => match accept_result {
                     Ok((stream, peer, permit)) => {
-                        let (tls, connection_shortage, keep_alive) = (tls.clone(), connection_shortage.clone(), connection_set.keep_alive);
-                        let (handler, mut stop_receiver) = (handler.clone(), connection_set.stop_sender.subscribe());
+                        let tls = tls.clone();
+                        let connection_shortage = connection_shortage.clone();
+                        let keep_alive = connection_set.keep_alive;
+                        let handler = handler.clone();
+                        let mut stop_receiver = connection_set.stop_sender.subscribe();
                         connection_set.tasks.spawn(async move {
                             let handshake = tokio::select! {
                                 // Prefer serving a request that has already arrived over stopping.

@@ -1,8 +1,8 @@
 //! Handlers for getting and setting bucket and object ACLs.
 
-use super::operations::{Operations, extract_access_request, owner_dto};
+use super::operations::{Operations, extract_access_request};
 use super::translate;
-use crate::errors::{self, Rejection, custom_rejection, to_s3_error};
+use crate::errors::{self, HandlerResult, Rejection, custom_rejection};
 use crate::request::headers::requested_acl;
 use hyper::HeaderMap;
 use s3s::dto::{
@@ -10,27 +10,26 @@ use s3s::dto::{
     GetObjectAclOutput, Owner, PutBucketAclInput, PutBucketAclOutput, PutObjectAclInput,
     PutObjectAclOutput, Type,
 };
-use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
+use s3s::{S3ErrorCode, S3Request, S3Response};
 use tenfour_access::Acl;
 use tenfour_access::acl::{Grant, Grantee, Permission};
 use tenfour_access::acl_request::{AclError, RequestedAcl, parse_grantee};
-use tenfour_metadata_client::api::cluster::BucketChange;
 use tenfour_metadata_client::api::index::AttributeChange;
 use tenfour_ops::reading::open;
 use tenfour_ops::requester::AccessRequest;
 use tenfour_ops::stored_acls::{ACL_DOCUMENT, bucket_acl, object_acl};
 use tenfour_ops::transfer::{Authorize as _, ReadRange};
-use tenfour_ops::{acls, amend, buckets};
+use tenfour_ops::{acls, amend};
 use tenfour_types::Headers;
 
 impl Operations {
     pub(super) async fn on_get_bucket_acl(
         &self,
         request: S3Request<GetBucketAclInput>,
-    ) -> S3Result<S3Response<GetBucketAclOutput>> {
+    ) -> HandlerResult<GetBucketAclOutput> {
         let access_request = extract_access_request(&request, &request.input.bucket)?;
-        let config = self.backend.refresh_config().await.map_err(to_s3_error)?;
-        let bucket = access_request.check(&config).map_err(to_s3_error)?;
+        let config = self.backend.refresh_config().await?;
+        let bucket = access_request.check(&config)?;
         let acl = bucket_acl(&bucket, &config.bucket_settings(bucket.id));
         let (owner, grants) = self.acl_to_dto(&acl);
         Ok(S3Response::new(GetBucketAclOutput {
@@ -42,46 +41,29 @@ impl Operations {
     pub(super) async fn on_put_bucket_acl(
         &self,
         request: S3Request<PutBucketAclInput>,
-    ) -> S3Result<S3Response<PutBucketAclOutput>> {
+    ) -> HandlerResult<PutBucketAclOutput> {
         let access_request = extract_access_request(&request, &request.input.bucket)?;
         let (acl_request, requested_owner_id) =
-            parse_acl_and_owner(&request.headers, request.input.access_control_policy)
-                .map_err(to_s3_error)?;
-        let acl = acls::resolve_bucket_acl(&*self.backend, &access_request, &acl_request)
-            .await
-            .map_err(to_s3_error)?;
-        check_owner_unchanged(requested_owner_id.as_deref(), &acl).map_err(to_s3_error)?;
-        let settings_change = BucketChange::Document {
-            name: ACL_DOCUMENT.to_owned(),
-            text: acl.encode_grants(),
-        };
-        buckets::change_settings(&*self.backend, &access_request, settings_change)
-            .await
-            .map_err(to_s3_error)?;
+            parse_acl_and_owner(&request.headers, request.input.access_control_policy)?;
+        let acl = acls::resolve_bucket_acl(&*self.backend, &access_request, &acl_request).await?;
+        check_owner_unchanged(requested_owner_id.as_deref(), &acl)?;
+        self.set_setting(&access_request, ACL_DOCUMENT, acl.encode_grants())
+            .await?;
         Ok(S3Response::new(PutBucketAclOutput::default()))
     }
 
     pub(super) async fn on_get_object_acl(
         &self,
         request: S3Request<GetObjectAclInput>,
-    ) -> S3Result<S3Response<GetObjectAclOutput>> {
+    ) -> HandlerResult<GetObjectAclOutput> {
         let access_request = extract_access_request(&request, &request.input.bucket)?;
-        let key = translate::parse_key(&request.input.key).map_err(to_s3_error)?;
-        let version_id = translate::parse_version_id(request.input.version_id.as_deref())
-            .map_err(to_s3_error)?;
-        let object = open(
-            &*self.backend,
-            &access_request,
-            &key,
-            version_id,
-            ReadRange::Head,
-        )
-        .await
-        .map_err(to_s3_error)?;
+        let input = &request.input;
+        let object = self
+            .head_version(&access_request, &input.key, input.version_id.as_deref())
+            .await?;
         let bucket = access_request
             .authorize_with_refresh(&*self.backend)
-            .await
-            .map_err(to_s3_error)?;
+            .await?;
         let settings = self.backend.config().bucket_settings(bucket.id);
         let (owner, grants) = self.acl_to_dto(&object_acl(&bucket, &settings, &object.attributes));
         Ok(S3Response::new(GetObjectAclOutput {
@@ -94,14 +76,12 @@ impl Operations {
     pub(super) async fn on_put_object_acl(
         &self,
         request: S3Request<PutObjectAclInput>,
-    ) -> S3Result<S3Response<PutObjectAclOutput>> {
+    ) -> HandlerResult<PutObjectAclOutput> {
         let access_request = extract_access_request(&request, &request.input.bucket)?;
-        let key = translate::parse_key(&request.input.key).map_err(to_s3_error)?;
-        let version_id = translate::parse_version_id(request.input.version_id.as_deref())
-            .map_err(to_s3_error)?;
+        let key = translate::parse_key(&request.input.key)?;
+        let version_id = translate::parse_version_id(request.input.version_id.as_deref())?;
         let (acl_request, requested_owner_id) =
-            parse_acl_and_owner(&request.headers, request.input.access_control_policy)
-                .map_err(to_s3_error)?;
+            parse_acl_and_owner(&request.headers, request.input.access_control_policy)?;
         let object = open(
             &*self.backend,
             &access_request,
@@ -109,17 +89,15 @@ impl Operations {
             version_id,
             ReadRange::Head,
         )
-        .await
-        .map_err(to_s3_error)?;
+        .await?;
         let acl = acls::resolve_object_acl(
             &*self.backend,
             &access_request,
             &acl_request,
             &object.attributes,
         )
-        .await
-        .map_err(to_s3_error)?;
-        check_owner_unchanged(requested_owner_id.as_deref(), &acl).map_err(to_s3_error)?;
+        .await?;
+        check_owner_unchanged(requested_owner_id.as_deref(), &acl)?;
         let attribute_change = AttributeChange::Grants(acl.encode_grants());
         amend::change_attributes(
             &*self.backend,
@@ -128,8 +106,7 @@ impl Operations {
             version_id,
             attribute_change,
         )
-        .await
-        .map_err(to_s3_error)?;
+        .await?;
         Ok(S3Response::new(PutObjectAclOutput::default()))
     }
 
@@ -140,28 +117,19 @@ impl Operations {
         access_request: &AccessRequest,
         request_headers: &HeaderMap,
         stored_headers: &mut Headers,
-    ) -> S3Result<()> {
-        let acl_request = requested_acl(request_headers).map_err(to_s3_error)?;
+    ) -> Result<(), Rejection> {
+        let acl_request = requested_acl(request_headers)?;
         acls::apply_new_object_acl(&*self.backend, access_request, &acl_request, stored_headers)
             .await
-            .map_err(to_s3_error)
     }
 
     /// Converts an ACL to the `Owner` and `Grants` elements of a response.
     fn acl_to_dto(&self, acl: &Acl) -> (Owner, Vec<dto::Grant>) {
-        let config = self.backend.config();
-        let user_to_dto = |user_id: &str| {
-            owner_dto(
-                user_id,
-                config
-                    .users
-                    .get(user_id)
-                    .map_or("", |user| user.display_name.as_str()),
-            )
-        };
         let grant_to_dto = |grant: &Grant| {
             let (grantee_type, user, uri) = match &grant.grantee {
-                Grantee::User(user_id) => (Type::CANONICAL_USER, Some(user_to_dto(user_id)), None),
+                Grantee::User(user_id) => {
+                    (Type::CANONICAL_USER, Some(self.user_dto(user_id)), None)
+                }
                 Grantee::Group(group) => (Type::GROUP, None, Some(group.uri().to_owned())),
             };
             let (id, display_name) = user.map_or((None, None), |user| (user.id, user.display_name));
@@ -178,7 +146,7 @@ impl Operations {
             }
         };
         (
-            user_to_dto(&acl.owner_id),
+            self.user_dto(&acl.owner_id),
             acl.grants.iter().map(grant_to_dto).collect(),
         )
     }

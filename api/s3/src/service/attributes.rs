@@ -2,13 +2,13 @@
 
 use super::operations::{Operations, extract_access_request, header};
 use super::translate::{self, ChecksumFields, etag_to_dto, timestamp_to_dto};
-use crate::errors::{self, to_s3_error};
+use crate::errors::{self, HandlerResult, Rejection};
 use crate::response::xml::UnquotedETag;
 use s3s::dto::{
     Checksum, GetObjectAttributesInput, GetObjectAttributesOutput, GetObjectAttributesParts,
     ObjectAttributes, ObjectPart, StorageClass,
 };
-use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
+use s3s::{S3Request, S3Response};
 use tenfour_ops::attributes::STANDARD_STORAGE_CLASS;
 use tenfour_ops::encryption::{ReadScope, unlock_for_read};
 use tenfour_ops::reading;
@@ -37,20 +37,18 @@ impl Operations {
     pub(super) async fn on_get_object_attributes(
         &self,
         request: S3Request<GetObjectAttributesInput>,
-    ) -> S3Result<S3Response<GetObjectAttributesOutput>> {
+    ) -> HandlerResult<GetObjectAttributesOutput> {
         let access_request = extract_access_request(&request, &request.input.bucket)?;
         let requested_names = parse_requested_attributes(&request)?;
         let is_requested = |name: &str| requested_names.contains(&name);
         let input = &request.input;
-        let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
-        let requested_version_id =
-            translate::parse_version_id(input.version_id.as_deref()).map_err(to_s3_error)?;
+        let key = translate::parse_key(&input.key)?;
+        let requested_version_id = translate::parse_version_id(input.version_id.as_deref())?;
         let parts_page_request = PartsPageRequest {
             part_number_marker: input
                 .part_number_marker
                 .map_or(0, |marker| u32::try_from(marker).unwrap_or(0)),
-            limit: translate::parse_list_limit(input.max_parts, "max-parts")
-                .map_err(to_s3_error)?,
+            limit: translate::parse_list_limit(input.max_parts, "max-parts")?,
         };
         let customer_key = self.parse_object_customer_key(&request)?;
         let mut object = open(
@@ -60,8 +58,7 @@ impl Operations {
             requested_version_id,
             ReadRange::Head,
         )
-        .await
-        .map_err(to_s3_error)?;
+        .await?;
         // The part list includes checksums, so `ObjectParts` also needs `ReadScope::Checksums`.
         let needs_checksums = is_requested(ObjectAttributes::CHECKSUM)
             || is_requested(ObjectAttributes::OBJECT_PARTS);
@@ -77,8 +74,7 @@ impl Operations {
             customer_key.as_ref(),
             read_scope,
         )
-        .await
-        .map_err(to_s3_error)?;
+        .await?;
         let OpenObject {
             manifest,
             attributes,
@@ -135,7 +131,7 @@ impl Operations {
             part_number_marker: marker,
             limit,
         }: PartsPageRequest,
-    ) -> S3Result<GetObjectAttributesParts> {
+    ) -> Result<GetObjectAttributesParts, Rejection> {
         let page_future = reading::list_parts(
             &*self.backend,
             access_request,
@@ -144,7 +140,7 @@ impl Operations {
             marker,
             limit,
         );
-        let page = page_future.await.map_err(to_s3_error)?;
+        let page = page_future.await?;
         let last_part_number = page.parts.last().map_or(marker, |part| part.number);
         let parts = page.parts.iter().map(|part| {
             let checksum_fields = ChecksumFields::new(&part.checksums);
@@ -173,7 +169,7 @@ impl Operations {
 /// header, but mistakes a comma-separated list for one name.
 fn parse_requested_attributes(
     request: &S3Request<GetObjectAttributesInput>,
-) -> S3Result<Vec<&str>> {
+) -> Result<Vec<&str>, Rejection> {
     let header_values = request
         .headers
         .get_all(ATTRIBUTES_HEADER)
@@ -192,10 +188,7 @@ fn parse_requested_attributes(
             "Invalid attribute name specified: {ATTRIBUTES_HEADER} must list one or more of {}.",
             ATTRIBUTE_NAMES.join(", ")
         );
-        return Err(to_s3_error(errors::rejection(
-            S3ErrorCode::InvalidArgument,
-            message,
-        )));
+        return Err(errors::invalid_argument(message));
     }
     Ok(requested_names)
 }

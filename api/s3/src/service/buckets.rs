@@ -6,7 +6,7 @@ use super::ownership::parse_ownership_header;
 use super::settings::parse_document;
 use super::tagging::{TAGGING_SETTING, parse_tags, serialize_bucket_tags};
 use super::translate::timestamp_to_dto;
-use crate::errors::{self, Rejection, to_s3_error};
+use crate::errors::{self, HandlerResult, Rejection};
 use crate::request::auth::parse_bucket_name;
 use crate::request::headers::{reject_unsupported, requested_acl};
 use crate::request::host::check_bucket_name_against_host;
@@ -17,7 +17,7 @@ use s3s::dto::{
     DeleteBucketOutput, GetBucketLocationInput, GetBucketLocationOutput, HeadBucketInput,
     HeadBucketOutput, ListBucketsInput, ListBucketsOutput, Tagging,
 };
-use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
+use s3s::{S3ErrorCode, S3Request, S3Response};
 use tenfour_metadata_client::api::cluster::{BucketSettings, ObjectLock};
 use tenfour_metadata_client::api::{BucketState, ClusterRejection};
 use tenfour_ops::attributes::BUCKET_TAGS_MAX;
@@ -84,10 +84,9 @@ impl Operations {
     pub(super) async fn on_list_buckets(
         &self,
         request: S3Request<ListBucketsInput>,
-    ) -> S3Result<S3Response<ListBucketsOutput>> {
-        let (user, all_buckets) = buckets::list(&*self.backend, &extract_requester(&request)?)
-            .await
-            .map_err(to_s3_error)?;
+    ) -> HandlerResult<ListBucketsOutput> {
+        let (user, all_buckets) =
+            buckets::list(&*self.backend, &extract_requester(&request.extensions)?).await?;
         let input = request.input;
         let prefix = input.prefix.clone().unwrap_or_default();
         let start_after = input.continuation_token.unwrap_or_default();
@@ -130,15 +129,15 @@ impl Operations {
     pub(super) async fn on_create_bucket(
         &self,
         request: S3Request<CreateBucketInput>,
-    ) -> S3Result<S3Response<CreateBucketOutput>> {
-        reject_unsupported(&request.headers).map_err(to_s3_error)?;
+    ) -> HandlerResult<CreateBucketOutput> {
+        reject_unsupported(&request.headers)?;
         let configuration = request.input.create_bucket_configuration.as_ref();
         if configuration.is_some_and(|configuration| {
             configuration.location.is_some() || configuration.bucket.is_some()
         }) {
-            return Err(to_s3_error(errors::not_implemented(
+            return Err(errors::not_implemented(
                 "A directory bucket (<Location> or <Bucket>)",
-            )));
+            ));
         }
         let location_constraint =
             configuration.and_then(|configuration| configuration.location_constraint.as_ref());
@@ -148,22 +147,20 @@ impl Operations {
         {
             self.check_location_constraint(constraint)?;
         }
-        let bucket_name = parse_bucket_name(&request.input.bucket).map_err(to_s3_error)?;
+        let bucket_name = parse_bucket_name(&request.input.bucket)?;
         check_bucket_name_against_host(
             &bucket_name,
             &request.headers,
             self.virtual_host_domain.as_deref(),
-        )
-        .map_err(to_s3_error)?;
+        )?;
         let location = Some(format!("/{bucket_name}"));
-        let mut settings = initial_settings(&request).map_err(to_s3_error)?;
+        let mut settings = initial_settings(&request)?;
         let is_object_lock_off = settings.object_lock.is_none();
-        let bucket_creator = extract_requester(&request)?
-            .with_condition_keys(create_bucket_condition_keys(&request).map_err(to_s3_error)?);
-        let acl_request = requested_acl(&request.headers).map_err(to_s3_error)?;
-        let ownership = parse_ownership_header(header(&request, "x-amz-object-ownership"))
-            .map_err(to_s3_error)?;
-        let init_result = acls::authorize_and_init_bucket(
+        let bucket_creator = extract_requester(&request.extensions)?
+            .with_condition_keys(create_bucket_condition_keys(&request)?);
+        let acl_request = requested_acl(&request.headers)?;
+        let ownership = parse_ownership_header(header(&request, "x-amz-object-ownership"))?;
+        acls::authorize_and_init_bucket(
             &*self.backend,
             &bucket_creator,
             &bucket_name,
@@ -171,17 +168,14 @@ impl Operations {
             &acl_request,
             &mut settings,
         )
-        .await;
-        init_result.map_err(to_s3_error)?;
+        .await?;
         if settings.documents.contains_key(TAGGING_SETTING) {
-            let config = self.backend.refresh_config().await.map_err(to_s3_error)?;
-            bucket_creator
-                .authorize_account_action(
-                    &config,
-                    "s3:TagResource",
-                    &format!("arn:aws:s3:::{bucket_name}"),
-                )
-                .map_err(to_s3_error)?;
+            let config = self.backend.refresh_config().await?;
+            bucket_creator.authorize_account_action(
+                &config,
+                "s3:TagResource",
+                &format!("arn:aws:s3:::{bucket_name}"),
+            )?;
         }
         match buckets::create(
             &*self.backend,
@@ -203,7 +197,7 @@ impl Operations {
                     .for_actions(&["s3:CreateBucket"], None);
                 self.check_not_being_deleted(&access_request).await?;
             }
-            Err(error) => return Err(to_s3_error(error)),
+            Err(error) => return Err(error.into()),
         }
         Ok(S3Response::with_headers(
             CreateBucketOutput { location },
@@ -212,18 +206,20 @@ impl Operations {
     }
 
     /// Fails if the bucket is being deleted.
-    async fn check_not_being_deleted(&self, access_request: &AccessRequest) -> S3Result<()> {
+    async fn check_not_being_deleted(
+        &self,
+        access_request: &AccessRequest,
+    ) -> Result<(), Rejection> {
         match buckets::authorized_bucket(&*self.backend, access_request)
-            .await
-            .map_err(to_s3_error)?
+            .await?
             .state
         {
             BucketState::Open => Ok(()),
-            BucketState::Closing => Err(to_s3_error(OpError::BucketClosing)),
+            BucketState::Closing => Err(OpError::BucketClosing.into()),
         }
     }
 
-    fn check_location_constraint(&self, location_constraint: &str) -> S3Result<()> {
+    fn check_location_constraint(&self, location_constraint: &str) -> Result<(), Rejection> {
         if location_constraint == &*self.region {
             return Ok(());
         }
@@ -232,20 +228,18 @@ impl Operations {
              sent to. The gateway's region is {}.",
             self.region
         );
-        Err(to_s3_error(errors::rejection(
+        Err(errors::rejection(
             S3ErrorCode::IllegalLocationConstraintException,
             message,
-        )))
+        ))
     }
 
     pub(super) async fn on_head_bucket(
         &self,
         request: S3Request<HeadBucketInput>,
-    ) -> S3Result<S3Response<HeadBucketOutput>> {
+    ) -> HandlerResult<HeadBucketOutput> {
         let access_request = extract_access_request(&request, &request.input.bucket)?;
-        buckets::authorized_bucket(&*self.backend, &access_request)
-            .await
-            .map_err(to_s3_error)?;
+        buckets::authorized_bucket(&*self.backend, &access_request).await?;
         let output = HeadBucketOutput {
             access_point_alias: Some(false),
             ..Default::default()
@@ -259,22 +253,18 @@ impl Operations {
     pub(super) async fn on_delete_bucket(
         &self,
         request: S3Request<DeleteBucketInput>,
-    ) -> S3Result<S3Response<DeleteBucketOutput>> {
+    ) -> HandlerResult<DeleteBucketOutput> {
         let access_request = extract_access_request(&request, &request.input.bucket)?;
-        buckets::delete_bucket(&*self.backend, &access_request)
-            .await
-            .map_err(to_s3_error)?;
+        buckets::delete_bucket(&*self.backend, &access_request).await?;
         Ok(S3Response::new(DeleteBucketOutput::default()))
     }
 
     pub(super) async fn on_get_bucket_location(
         &self,
         request: S3Request<GetBucketLocationInput>,
-    ) -> S3Result<S3Response<GetBucketLocationOutput>> {
+    ) -> HandlerResult<GetBucketLocationOutput> {
         let access_request = extract_access_request(&request, &request.input.bucket)?;
-        buckets::authorized_bucket(&*self.backend, &access_request)
-            .await
-            .map_err(to_s3_error)?;
+        buckets::authorized_bucket(&*self.backend, &access_request).await?;
         let location_constraint = (&*self.region != DEFAULT_REGION)
             .then(|| BucketLocationConstraint::from(self.region.to_string()));
         Ok(S3Response::new(GetBucketLocationOutput {

@@ -2,7 +2,7 @@
 
 use super::operations::{Operations, extract_access_request};
 use super::settings::malformed_xml;
-use crate::errors::{self, Rejection, custom_rejection, to_s3_error};
+use crate::errors::{self, HandlerResult, Rejection, custom_rejection};
 use crate::request::headers::joined_header_values;
 use crate::request::normalize::canonical_headers;
 use crate::request::normalize::document::BlockedEncryptionTypes;
@@ -16,7 +16,7 @@ use s3s::dto::{
     ServerSideEncryption, ServerSideEncryptionByDefault, ServerSideEncryptionConfiguration,
     ServerSideEncryptionRule,
 };
-use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
+use s3s::{S3ErrorCode, S3Request, S3Response};
 use tenfour_kms::{CustomerKey, EncryptionRequest};
 use tenfour_ops::buckets;
 use tenfour_ops::encryption::bucket_default::{
@@ -50,12 +50,12 @@ impl Operations {
         &self,
         extensions: &Extensions,
         headers: &HeaderMap,
-    ) -> S3Result<Option<EncryptionRequest>> {
+    ) -> Result<Option<EncryptionRequest>, Rejection> {
         let parse_result = request_headers::parse_for_write(
             |name| joined_header_values(headers, name),
             self.may_accept_customer_keys(extensions),
         );
-        let mut encryption_request = parse_result.map_err(to_s3_error)?;
+        let mut encryption_request = parse_result?;
         if let Some(EncryptionRequest::SseKms {
             is_bucket_key_enabled,
             ..
@@ -76,7 +76,7 @@ impl Operations {
         &self,
         request: &S3Request<T>,
         header_names: CustomerKeyHeaderNames,
-    ) -> S3Result<Option<CustomerKey>> {
+    ) -> Result<Option<CustomerKey>, Rejection> {
         let headers = canonical_headers(request);
         let accepts_customer_keys = self.may_accept_customer_keys(&request.extensions);
         request_headers::parse_customer_key(
@@ -84,7 +84,6 @@ impl Operations {
             header_names,
             accepts_customer_keys,
         )
-        .map_err(to_s3_error)
     }
 
     /// Parses the SSE-C key of a read or a part upload. Such a request cannot choose an encryption
@@ -92,14 +91,11 @@ impl Operations {
     pub(super) fn parse_object_customer_key<T>(
         &self,
         request: &S3Request<T>,
-    ) -> S3Result<Option<CustomerKey>> {
+    ) -> Result<Option<CustomerKey>, Rejection> {
         if canonical_headers(request).contains_key(SSE_METHOD_HEADER) {
             let message =
                 format!("{SSE_METHOD_HEADER} header is not supported for this operation.");
-            return Err(to_s3_error(errors::rejection(
-                S3ErrorCode::InvalidArgument,
-                message,
-            )));
+            return Err(errors::invalid_argument(message));
         }
         self.parse_customer_key(request, SSE_C_HEADERS)
     }
@@ -107,20 +103,18 @@ impl Operations {
     pub(super) async fn on_get_bucket_encryption(
         &self,
         request: S3Request<GetBucketEncryptionInput>,
-    ) -> S3Result<S3Response<GetBucketEncryptionOutput>> {
+    ) -> HandlerResult<GetBucketEncryptionOutput> {
         let access_request = extract_access_request(&request, &request.input.bucket)?;
-        let settings = buckets::authorized_settings(&*self.backend, &access_request)
-            .await
-            .map_err(to_s3_error)?;
+        let settings = buckets::authorized_settings(&*self.backend, &access_request).await?;
         let Some(rule) = DefaultEncryptionRule::from_settings(&settings)
             .or_else(|| fallback_encryption_rule(&*self.backend))
         else {
             let message = "The server side encryption configuration was not found";
-            return Err(to_s3_error(custom_rejection(
+            return Err(custom_rejection(
                 "ServerSideEncryptionConfigurationNotFoundError",
                 404,
                 message,
-            )));
+            ));
         };
         let blocked_type = rule.blocks_customer_keys.map(|blocks_customer_keys| {
             if blocks_customer_keys {
@@ -150,16 +144,14 @@ impl Operations {
     pub(super) async fn on_put_bucket_encryption(
         &self,
         request: S3Request<PutBucketEncryptionInput>,
-    ) -> S3Result<S3Response<PutBucketEncryptionOutput>> {
+    ) -> HandlerResult<PutBucketEncryptionOutput> {
         let access_request = extract_access_request(&request, &request.input.bucket)?;
-        let mut rule =
-            parse_rule(request.input.server_side_encryption_configuration).map_err(to_s3_error)?;
+        let mut rule = parse_rule(request.input.server_side_encryption_configuration)?;
         let is_sse_c_blocked = request
             .extensions
             .get()
             .map(parse_sse_c_blocked)
-            .transpose()
-            .map_err(to_s3_error)?;
+            .transpose()?;
         if self.backend.feature_level() >= BLOCKED_ENCRYPTION_TYPES_LEVEL {
             rule.blocks_customer_keys = is_sse_c_blocked;
         } else if is_sse_c_blocked == Some(true) {
@@ -167,15 +159,10 @@ impl Operations {
                 "Blocking SSE-C requires cluster feature level {BLOCKED_ENCRYPTION_TYPES_LEVEL}: finish upgrading the cluster \
                  first."
             );
-            return Err(to_s3_error(errors::rejection(
-                S3ErrorCode::NotImplemented,
-                message,
-            )));
+            return Err(errors::rejection(S3ErrorCode::NotImplemented, message));
         }
-        validate_default_rule(&*self.backend, &rule)
-            .await
-            .map_err(to_s3_error)?;
-        self.set_setting(&access_request, DOCUMENT_NAME, rule.to_json())
+        validate_default_rule(&*self.backend, &rule).await?;
+        self.set_setting(&access_request, DOCUMENT_NAME, Some(rule.to_json()))
             .await?;
         Ok(S3Response::new(PutBucketEncryptionOutput::default()))
     }
@@ -183,7 +170,7 @@ impl Operations {
     pub(super) async fn on_delete_bucket_encryption(
         &self,
         request: S3Request<DeleteBucketEncryptionInput>,
-    ) -> S3Result<S3Response<DeleteBucketEncryptionOutput>> {
+    ) -> HandlerResult<DeleteBucketEncryptionOutput> {
         let access_request = extract_access_request(&request, &request.input.bucket)?;
         self.remove_setting(&access_request, DOCUMENT_NAME).await?;
         Ok(S3Response::new(DeleteBucketEncryptionOutput::default()))
@@ -272,7 +259,7 @@ fn parse_rule(
         ALGORITHM_AES256 if key_id.is_some() => {
             let message = "a KMSMasterKeyID is not applicable if the default sse algorithm is not aws:kms \
                  or aws:kms:dsse";
-            Err(errors::rejection(S3ErrorCode::InvalidArgument, message))
+            Err(errors::invalid_argument(message))
         }
         ALGORITHM_AES256 => Ok(DefaultEncryptionRule {
             bucket_key: is_bucket_key_enabled,

@@ -7,7 +7,7 @@ use super::tagging::parse_tags;
 use super::translate;
 use crate::body::expected::{ExpectedDigests, to_header_value};
 use crate::body::payload::BodySource;
-use crate::errors::{self, Rejection, to_s3_error};
+use crate::errors::{self, HandlerResult, Rejection};
 use crate::request::form::{self, FormFields, FormUpload, PendingFormUpload};
 use crate::request::form_policy;
 use crate::request::form_signature::required_field;
@@ -21,7 +21,7 @@ use crate::response::headers;
 use crate::response::posted::PostedObject;
 use hyper::HeaderMap;
 use s3s::dto::{PostObjectInput, PostObjectOutput};
-use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
+use s3s::{S3ErrorCode, S3Request, S3Response};
 use std::ops::RangeInclusive;
 use tenfour_access::acl_request::{CANNED_ACL_HEADER, is_acl_header};
 use tenfour_metadata_client::api::Precondition;
@@ -41,24 +41,19 @@ impl Operations {
     pub(super) async fn on_post_object(
         &self,
         request: S3Request<PostObjectInput>,
-    ) -> S3Result<S3Response<PostObjectOutput>> {
+    ) -> HandlerResult<PostObjectOutput> {
         let bucket = &request.input.bucket;
         let upload = request
             .extensions
             .get::<PendingFormUpload>()
             .and_then(PendingFormUpload::take);
-        let FormUpload { fields, file } =
-            upload.ok_or_else(|| to_s3_error(form::malformed_form_error()))?;
-        let key = required_field(&fields, "key").map_err(to_s3_error)?;
+        let FormUpload { fields, file } = upload.ok_or_else(form::malformed_form_error)?;
+        let key = required_field(&fields, "key")?;
         if key.is_empty() {
-            return Err(to_s3_error(errors::rejection(
-                S3ErrorCode::InvalidArgument,
-                "The key must not be empty.",
-            )));
+            return Err(errors::invalid_argument("The key must not be empty."));
         }
-        let allowed_size_range =
-            form_policy::enforce_policy(&fields, bucket).map_err(to_s3_error)?;
-        let request_headers = form_fields_to_headers(&fields).map_err(to_s3_error)?;
+        let allowed_size_range = form_policy::enforce_policy(&fields, bucket)?;
+        let request_headers = form_fields_to_headers(&fields)?;
         let access_request = form_access_request(
             &extract_access_request(&request, bucket)?,
             key,
@@ -70,26 +65,20 @@ impl Operations {
             // put no load on the metadata service.
             access_request
                 .authorize_with_refresh(&*self.backend)
-                .await
-                .map_err(to_s3_error)?;
+                .await?;
         }
         let _permit = self.acquire_anonymous_upload_permit(&access_request)?;
-        let expected_digests =
-            ExpectedDigests::from_headers(&request_headers).map_err(to_s3_error)?;
-        let mut object_headers = extract_stored_headers(&request_headers).map_err(to_s3_error)?;
-        retention::validate_lock_headers(&*self.backend, &access_request, &object_headers)
-            .await
-            .map_err(to_s3_error)?;
+        let expected_digests = ExpectedDigests::from_headers(&request_headers)?;
+        let mut object_headers = extract_stored_headers(&request_headers)?;
+        retention::validate_lock_headers(&*self.backend, &access_request, &object_headers).await?;
         self.add_acl_to_stored_headers(&access_request, &request_headers, &mut object_headers)
             .await?;
         let requested_encryption =
             self.parse_requested_encryption(&request.extensions, &request_headers)?;
         let write_encryption =
-            WriteEncryption::new(&*self.backend, &access_request, requested_encryption)
-                .await
-                .map_err(to_s3_error)?;
+            WriteEncryption::new(&*self.backend, &access_request, requested_encryption).await?;
         write_encryption.add_to_headers(&mut object_headers);
-        let object_key = translate::parse_key(key).map_err(to_s3_error)?;
+        let object_key = translate::parse_key(key)?;
         let destination = WriteDestination::Object {
             key: object_key.clone(),
             headers: object_headers,
@@ -114,9 +103,8 @@ impl Operations {
                 &mut file_source,
             )
             .await;
-        let stored_object = store_result.map_err(|error| {
-            to_s3_error(map_upload_error(error, &file_source, &allowed_size_range))
-        })?;
+        let stored_object = store_result
+            .map_err(|error| map_upload_error(error, &file_source, &allowed_size_range))?;
 
         let mut response_headers = write_encryption.response_headers();
         response_headers.extend(

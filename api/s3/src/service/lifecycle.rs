@@ -5,7 +5,7 @@ use super::operations::{Operations, extract_access_request};
 use super::rdma_body::{BodyTransport, requested_body_transport};
 use super::translate::timestamp_to_dto;
 use crate::body::payload::RawBody;
-use crate::errors::{self, to_s3_error};
+use crate::errors::{self, HandlerResult};
 use crate::query::percent_encode;
 use crate::request::headers::extract_stored_headers;
 use crate::request::normalize::canonical_headers;
@@ -17,9 +17,8 @@ use s3s::dto::{
     PutBucketLifecycleConfigurationOutput, PutObjectInput, Timestamp,
     TransitionDefaultMinimumObjectSize,
 };
-use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
+use s3s::{S3ErrorCode, S3Request, S3Response};
 use std::sync::Arc;
-use tenfour_metadata_client::api::cluster::BucketChange;
 use tenfour_ops::dates::http_date;
 use tenfour_ops::lifecycle::{DOCUMENT_NAME, Expiry, LifecycleConfig, LifecycleObject};
 use tenfour_ops::requester::{AccessRequest, LookupAuthorizer};
@@ -42,21 +41,19 @@ impl Operations {
     pub(super) async fn on_get_bucket_lifecycle_configuration(
         &self,
         request: S3Request<GetBucketLifecycleConfigurationInput>,
-    ) -> S3Result<S3Response<GetBucketLifecycleConfigurationOutput>> {
+    ) -> HandlerResult<GetBucketLifecycleConfigurationOutput> {
         let access_request = extract_access_request(&request, &request.input.bucket)?;
-        let settings = buckets::authorized_settings(&*self.backend, &access_request)
-            .await
-            .map_err(to_s3_error)?;
+        let settings = buckets::authorized_settings(&*self.backend, &access_request).await?;
         let lifecycle_config = settings
             .documents
             .get(DOCUMENT_NAME)
             .and_then(|text| LifecycleConfig::from_json(text));
         let Some(lifecycle_config) = lifecycle_config else {
             let message = "The lifecycle configuration does not exist";
-            return Err(to_s3_error(errors::rejection(
+            return Err(errors::rejection(
                 S3ErrorCode::NoSuchLifecycleConfiguration,
                 message,
-            )));
+            ));
         };
         let transition_minimum_size = lifecycle_config
             .transition_minimum
@@ -71,14 +68,14 @@ impl Operations {
     pub(super) async fn on_put_bucket_lifecycle_configuration(
         &self,
         request: S3Request<PutBucketLifecycleConfigurationInput>,
-    ) -> S3Result<S3Response<PutBucketLifecycleConfigurationOutput>> {
+    ) -> HandlerResult<PutBucketLifecycleConfigurationOutput> {
         let access_request = extract_access_request(&request, &request.input.bucket)?;
         let Some(configuration) = request.input.lifecycle_configuration else {
             let message = "The request body must contain a LifecycleConfiguration.";
-            return Err(to_s3_error(errors::rejection(
+            return Err(errors::rejection(
                 S3ErrorCode::MissingRequestBodyError,
                 message,
-            )));
+            ));
         };
         let transition_minimum_size = request.input.transition_default_minimum_object_size;
         let transition_minimum_size = transition_minimum_size
@@ -92,23 +89,19 @@ impl Operations {
             let message = format!(
                 "Invalid TransitionDefaultMinimumObjectSize found: {transition_minimum_size}"
             );
-            return Err(to_s3_error(errors::rejection(
-                S3ErrorCode::InvalidRequest,
-                message,
-            )));
+            return Err(errors::invalid_request(message));
         }
-        let rules = lifecycle_rules::parse_rules(configuration).map_err(to_s3_error)?;
+        let rules = lifecycle_rules::parse_rules(configuration)?;
         let lifecycle_config = LifecycleConfig {
             rules,
             transition_minimum: Some(transition_minimum_size.clone()),
         };
-        let settings_change = BucketChange::Document {
-            name: DOCUMENT_NAME.to_owned(),
-            text: Some(lifecycle_config.to_json()),
-        };
-        buckets::change_settings(&*self.backend, &access_request, settings_change)
-            .await
-            .map_err(to_s3_error)?;
+        self.set_setting(
+            &access_request,
+            DOCUMENT_NAME,
+            Some(lifecycle_config.to_json()),
+        )
+        .await?;
         Ok(S3Response::new(PutBucketLifecycleConfigurationOutput {
             transition_default_minimum_object_size: Some(transition_minimum_size.into()),
         }))
@@ -117,7 +110,7 @@ impl Operations {
     pub(super) async fn on_delete_bucket_lifecycle(
         &self,
         request: S3Request<DeleteBucketLifecycleInput>,
-    ) -> S3Result<S3Response<DeleteBucketLifecycleOutput>> {
+    ) -> HandlerResult<DeleteBucketLifecycleOutput> {
         let access_request = extract_access_request(&request, &request.input.bucket)?;
         self.remove_setting(&access_request, DOCUMENT_NAME).await?;
         Ok(S3Response::new(DeleteBucketLifecycleOutput {}))

@@ -2,7 +2,7 @@
 //! format. Where the S3 documentation is silent, this module does what Amazon S3 does in practice.
 
 use super::translate::timestamp_to_dto;
-use crate::errors::{self, Rejection};
+use crate::errors::{self, Rejection, invalid_argument, invalid_request};
 use s3s::S3ErrorCode;
 use s3s::dto::{
     AbortIncompleteMultipartUpload, BucketLifecycleConfiguration, ExpirationStatus,
@@ -33,14 +33,6 @@ fn malformed_xml(reason: &str) -> Rejection {
          schema: {reason}."
     );
     errors::rejection(S3ErrorCode::MalformedXML, message)
-}
-
-fn invalid_request(message: impl Into<std::borrow::Cow<'static, str>>) -> Rejection {
-    errors::rejection(S3ErrorCode::InvalidRequest, message)
-}
-
-fn invalid_argument(message: impl Into<std::borrow::Cow<'static, str>>) -> Rejection {
-    errors::rejection(S3ErrorCode::InvalidArgument, message)
 }
 
 /// Validates and converts the rules of a lifecycle configuration.

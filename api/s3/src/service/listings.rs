@@ -4,7 +4,7 @@ use super::operations::{Operations, extract_access_request};
 use super::translate::{
     self, ChecksumFields, algorithm_to_dto, checksum_type_to_dto, etag_to_dto, timestamp_to_dto,
 };
-use crate::errors::{self, to_s3_error};
+use crate::errors::{self, HandlerResult, Rejection};
 use crate::query::percent_encode;
 use crate::response::xml::echo_if_valid_xml;
 use s3s::dto::{
@@ -12,7 +12,7 @@ use s3s::dto::{
     ListObjectsInput, ListObjectsOutput, ListObjectsV2Input, ListObjectsV2Output, ListPartsInput,
     ListPartsOutput, MultipartUpload, Object, ObjectStorageClass, Owner, Part, StorageClass,
 };
-use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
+use s3s::{S3Request, S3Response};
 use tenfour_metadata_client::api::{ListEntry, ListPage, UploadView};
 use tenfour_ops::attributes::{
     STANDARD_STORAGE_CLASS, STORAGE_CLASS_HEADER, parse_encryption_header, split_attributes,
@@ -28,7 +28,7 @@ pub(super) struct KeyEncoding {
 }
 
 impl KeyEncoding {
-    pub(super) fn new(encoding_type: Option<&EncodingType>) -> S3Result<Self> {
+    pub(super) fn new(encoding_type: Option<&EncodingType>) -> Result<Self, Rejection> {
         match encoding_type.map(EncodingType::as_str) {
             None => Ok(Self {
                 is_url_encoded: false,
@@ -38,10 +38,7 @@ impl KeyEncoding {
             }),
             Some(_) => {
                 let message = "Invalid Encoding Method specified in Request";
-                Err(to_s3_error(errors::rejection(
-                    S3ErrorCode::InvalidArgument,
-                    message,
-                )))
+                Err(errors::invalid_argument(message))
             }
         }
     }
@@ -133,20 +130,18 @@ impl Operations {
     pub(super) async fn on_list_objects(
         &self,
         request: S3Request<ListObjectsInput>,
-    ) -> S3Result<S3Response<ListObjectsOutput>> {
+    ) -> HandlerResult<ListObjectsOutput> {
         let access_request = extract_access_request(&request, &request.input.bucket)?;
         let input = request.input;
         let key_encoding = KeyEncoding::new(input.encoding_type.as_ref())?;
-        let limit = translate::parse_list_limit(input.max_keys, "max-keys").map_err(to_s3_error)?;
+        let limit = translate::parse_list_limit(input.max_keys, "max-keys")?;
         let page_request = PageRequest {
             prefix: input.prefix.clone().unwrap_or_default(),
             delimiter: clone_if_non_empty(input.delimiter.as_ref()),
             start_after: clone_if_non_empty(input.marker.as_ref()),
             limit,
         };
-        let page = listing::list_page(&*self.backend, &access_request, &page_request)
-            .await
-            .map_err(to_s3_error)?;
+        let page = listing::list_page(&*self.backend, &access_request, &page_request).await?;
         let owner = self.resolve_bucket_owner(&access_request).await?;
         let response_page = to_response_page(page, key_encoding, Some(&owner));
         Ok(S3Response::new(ListObjectsOutput {
@@ -167,22 +162,17 @@ impl Operations {
     pub(super) async fn on_list_objects_v2(
         &self,
         request: S3Request<ListObjectsV2Input>,
-    ) -> S3Result<S3Response<ListObjectsV2Output>> {
+    ) -> HandlerResult<ListObjectsV2Output> {
         let access_request = extract_access_request(&request, &request.input.bucket)?;
         if request.headers.contains_key(listing::IMPORT_HEADER) {
-            listing::check_import_source(&*self.backend, &access_request)
-                .await
-                .map_err(to_s3_error)?;
+            listing::check_import_source(&*self.backend, &access_request).await?;
         }
         let input = request.input;
         let key_encoding = KeyEncoding::new(input.encoding_type.as_ref())?;
-        let limit = translate::parse_list_limit(input.max_keys, "max-keys").map_err(to_s3_error)?;
+        let limit = translate::parse_list_limit(input.max_keys, "max-keys")?;
         let start_after = match input.continuation_token.as_deref() {
             Some(token) => Some(listing::decode_continuation_token(token).ok_or_else(|| {
-                to_s3_error(errors::rejection(
-                    S3ErrorCode::InvalidArgument,
-                    "The continuation token provided is incorrect",
-                ))
+                errors::invalid_argument("The continuation token provided is incorrect")
             })?),
             None => clone_if_non_empty(input.start_after.as_ref()),
         };
@@ -192,9 +182,7 @@ impl Operations {
             start_after,
             limit,
         };
-        let page = listing::list_page(&*self.backend, &access_request, &page_request)
-            .await
-            .map_err(to_s3_error)?;
+        let page = listing::list_page(&*self.backend, &access_request, &page_request).await?;
         let owner = if input.fetch_owner == Some(true) {
             Some(self.resolve_bucket_owner(&access_request).await?)
         } else {
@@ -225,11 +213,10 @@ impl Operations {
     async fn resolve_bucket_owner(
         &self,
         access_request: &tenfour_ops::requester::AccessRequest,
-    ) -> S3Result<Owner> {
+    ) -> Result<Owner, Rejection> {
         let bucket = access_request
             .authorize_with_refresh(&*self.backend)
-            .await
-            .map_err(to_s3_error)?;
+            .await?;
         Ok(self.bucket_owner_dto(&bucket))
     }
 
@@ -271,17 +258,15 @@ impl Operations {
     pub(super) async fn on_list_multipart_uploads(
         &self,
         request: S3Request<ListMultipartUploadsInput>,
-    ) -> S3Result<S3Response<ListMultipartUploadsOutput>> {
+    ) -> HandlerResult<ListMultipartUploadsOutput> {
         let access_request = extract_access_request(&request, &request.input.bucket)?;
         let input = request.input;
         let key_encoding = KeyEncoding::new(input.encoding_type.as_ref())?;
-        let limit =
-            translate::parse_list_limit(input.max_uploads, "max-uploads").map_err(to_s3_error)?;
+        let limit = translate::parse_list_limit(input.max_uploads, "max-uploads")?;
         let upload_id_marker_text = clone_if_non_empty(input.upload_id_marker.as_ref());
         let upload_id_marker = upload_id_marker_text
             .map(|text| translate::parse_upload_id(&text))
-            .transpose()
-            .map_err(to_s3_error)?;
+            .transpose()?;
         let page_request = upload_listing::ListUploadsRequest {
             prefix: input.prefix.clone().unwrap_or_default(),
             delimiter: clone_if_non_empty(input.delimiter.as_ref()),
@@ -289,9 +274,7 @@ impl Operations {
                 .map(|key| (key, upload_id_marker)),
             limit,
         };
-        let page = upload_listing::list(&*self.backend, &access_request, &page_request)
-            .await
-            .map_err(to_s3_error)?;
+        let page = upload_listing::list(&*self.backend, &access_request, &page_request).await?;
         let bucket_owner = self.resolve_bucket_owner(&access_request).await?;
         let owners_and_uploads = page.uploads.into_iter().map(|upload| {
             (
@@ -342,13 +325,12 @@ impl Operations {
     pub(super) async fn on_list_parts(
         &self,
         request: S3Request<ListPartsInput>,
-    ) -> S3Result<S3Response<ListPartsOutput>> {
+    ) -> HandlerResult<ListPartsOutput> {
         let access_request = extract_access_request(&request, &request.input.bucket)?;
         let input = request.input;
-        let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
-        let upload_id = translate::parse_upload_id(&input.upload_id).map_err(to_s3_error)?;
-        let limit =
-            translate::parse_list_limit(input.max_parts, "max-parts").map_err(to_s3_error)?;
+        let key = translate::parse_key(&input.key)?;
+        let upload_id = translate::parse_upload_id(&input.upload_id)?;
+        let limit = translate::parse_list_limit(input.max_parts, "max-parts")?;
         let part_number_marker = input
             .part_number_marker
             .map_or(0, |marker| u32::try_from(marker).unwrap_or(0));
@@ -360,12 +342,9 @@ impl Operations {
             part_number_marker,
             limit,
         )
-        .await
-        .map_err(to_s3_error)?;
+        .await?;
         if let Some(encryption) = parse_encryption_header(&parts_page.upload.headers) {
-            check_checksum_access(&*self.backend, &access_request, &encryption)
-                .await
-                .map_err(to_s3_error)?;
+            check_checksum_access(&*self.backend, &access_request, &encryption).await?;
         }
         let owner = self.upload_owner(
             &access_request,

@@ -2,16 +2,15 @@
 
 use super::operations::{Operations, extract_access_request};
 use super::settings::malformed_xml;
-use crate::errors::{Rejection, custom_rejection, not_implemented, to_s3_error};
+use crate::errors::{HandlerResult, Rejection, custom_rejection, not_implemented};
 use crate::request::auth::parse_bucket_name;
 use s3s::dto::{
     GetBucketLoggingInput, GetBucketLoggingOutput, LoggingEnabled, PartitionDateSource,
     PartitionedPrefix, PutBucketLoggingInput, PutBucketLoggingOutput, SimplePrefix,
     TargetObjectKeyFormat,
 };
-use s3s::{S3Request, S3Response, S3Result};
+use s3s::{S3Request, S3Response};
 use tenfour_metadata_client::api::Config;
-use tenfour_metadata_client::api::cluster::BucketChange;
 use tenfour_ops::actions::PUT_OBJECT;
 use tenfour_ops::audit::buckets::{LOGGING_DOCUMENT_NAME, LogKeyFormat, LogTarget};
 use tenfour_ops::requester::{AccessRequest, LogDeliveryDecision};
@@ -27,11 +26,9 @@ impl Operations {
     pub(super) async fn on_get_bucket_logging(
         &self,
         request: S3Request<GetBucketLoggingInput>,
-    ) -> S3Result<S3Response<GetBucketLoggingOutput>> {
+    ) -> HandlerResult<GetBucketLoggingOutput> {
         let access_request = extract_access_request(&request, &request.input.bucket)?;
-        let settings = buckets::authorized_settings(&*self.backend, &access_request)
-            .await
-            .map_err(to_s3_error)?;
+        let settings = buckets::authorized_settings(&*self.backend, &access_request).await?;
         let log_target = LogTarget::from_settings(&settings).and_then(|target| (*target).clone());
         Ok(S3Response::new(GetBucketLoggingOutput {
             logging_enabled: log_target.map(log_target_to_dto),
@@ -42,33 +39,26 @@ impl Operations {
     pub(super) async fn on_put_bucket_logging(
         &self,
         request: S3Request<PutBucketLoggingInput>,
-    ) -> S3Result<S3Response<PutBucketLoggingOutput>> {
+    ) -> HandlerResult<PutBucketLoggingOutput> {
         let access_request = extract_access_request(&request, &request.input.bucket)?;
         let log_target_json = match request.input.bucket_logging_status.logging_enabled {
             Some(logging_config) => {
-                let log_target = parse_log_target(logging_config).map_err(to_s3_error)?;
-                let config = self.backend.refresh_config().await.map_err(to_s3_error)?;
-                check_log_target(&config, &access_request, &log_target, &self.region)
-                    .map_err(to_s3_error)?;
+                let log_target = parse_log_target(logging_config)?;
+                let config = self.backend.refresh_config().await?;
+                check_log_target(&config, &access_request, &log_target, &self.region)?;
                 Some(serde_json::to_string(&log_target).unwrap_or_default())
             }
             None => None,
         };
-        let current_settings = buckets::authorized_settings(&*self.backend, &access_request)
-            .await
-            .map_err(to_s3_error)?;
+        let current_settings =
+            buckets::authorized_settings(&*self.backend, &access_request).await?;
         if log_target_json.is_some()
             || current_settings
                 .documents
                 .contains_key(LOGGING_DOCUMENT_NAME)
         {
-            let settings_change = BucketChange::Document {
-                name: LOGGING_DOCUMENT_NAME.to_owned(),
-                text: log_target_json,
-            };
-            buckets::change_settings(&*self.backend, &access_request, settings_change)
-                .await
-                .map_err(to_s3_error)?;
+            self.set_setting(&access_request, LOGGING_DOCUMENT_NAME, log_target_json)
+                .await?;
             self.refresh_config_best_effort().await;
         }
         Ok(S3Response::new(PutBucketLoggingOutput::default()))

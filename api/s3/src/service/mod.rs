@@ -29,6 +29,7 @@ pub mod translate;
 mod uploads;
 mod versioning;
 
+use crate::errors::ErrorResponse;
 use futures::future::BoxFuture;
 pub use operations::Operations;
 use s3s::dto;
@@ -49,218 +50,50 @@ macro_rules! operations {
             'this: 'response,
             Self: 'response,
         {
-            Box::pin(self.$handler($($argument,)? request))
+            Box::pin(async move {
+                let result = self.$handler($($argument,)? request).await;
+                result.map_err(|error| ErrorResponse::from(error).0)
+            })
         }
     )*};
 }
 
-#[async_trait::async_trait]
 impl S3 for Operations {
-    async fn list_buckets(
-        &self,
-        request: S3Request<dto::ListBucketsInput>,
-    ) -> S3Result<S3Response<dto::ListBucketsOutput>> {
-        self.on_list_buckets(request).await
-    }
-    async fn create_bucket(
-        &self,
-        request: S3Request<dto::CreateBucketInput>,
-    ) -> S3Result<S3Response<dto::CreateBucketOutput>> {
-        self.on_create_bucket(request).await
-    }
-    async fn head_bucket(
-        &self,
-        request: S3Request<dto::HeadBucketInput>,
-    ) -> S3Result<S3Response<dto::HeadBucketOutput>> {
-        self.on_head_bucket(request).await
-    }
-    async fn delete_bucket(
-        &self,
-        request: S3Request<dto::DeleteBucketInput>,
-    ) -> S3Result<S3Response<dto::DeleteBucketOutput>> {
-        self.on_delete_bucket(request).await
-    }
-    async fn get_bucket_location(
-        &self,
-        request: S3Request<dto::GetBucketLocationInput>,
-    ) -> S3Result<S3Response<dto::GetBucketLocationOutput>> {
-        self.on_get_bucket_location(request).await
-    }
-    async fn get_bucket_versioning(
-        &self,
-        request: S3Request<dto::GetBucketVersioningInput>,
-    ) -> S3Result<S3Response<dto::GetBucketVersioningOutput>> {
-        self.on_get_bucket_versioning(request).await
-    }
-    async fn put_bucket_versioning(
-        &self,
-        request: S3Request<dto::PutBucketVersioningInput>,
-    ) -> S3Result<S3Response<dto::PutBucketVersioningOutput>> {
-        self.on_put_bucket_versioning(request).await
-    }
-    async fn get_bucket_acl(
-        &self,
-        request: S3Request<dto::GetBucketAclInput>,
-    ) -> S3Result<S3Response<dto::GetBucketAclOutput>> {
-        self.on_get_bucket_acl(request).await
-    }
-    async fn get_object_acl(
-        &self,
-        request: S3Request<dto::GetObjectAclInput>,
-    ) -> S3Result<S3Response<dto::GetObjectAclOutput>> {
-        self.on_get_object_acl(request).await
-    }
-    async fn get_bucket_policy(
-        &self,
-        request: S3Request<dto::GetBucketPolicyInput>,
-    ) -> S3Result<S3Response<dto::GetBucketPolicyOutput>> {
-        self.on_get_bucket_policy(request).await
-    }
-    async fn get_bucket_lifecycle_configuration(
-        &self,
-        request: S3Request<dto::GetBucketLifecycleConfigurationInput>,
-    ) -> S3Result<S3Response<dto::GetBucketLifecycleConfigurationOutput>> {
-        self.on_get_bucket_lifecycle_configuration(request).await
-    }
-    async fn put_bucket_lifecycle_configuration(
-        &self,
-        request: S3Request<dto::PutBucketLifecycleConfigurationInput>,
-    ) -> S3Result<S3Response<dto::PutBucketLifecycleConfigurationOutput>> {
-        self.on_put_bucket_lifecycle_configuration(request).await
-    }
-    async fn delete_bucket_lifecycle(
-        &self,
-        request: S3Request<dto::DeleteBucketLifecycleInput>,
-    ) -> S3Result<S3Response<dto::DeleteBucketLifecycleOutput>> {
-        self.on_delete_bucket_lifecycle(request).await
-    }
-    async fn get_bucket_cors(
-        &self,
-        request: S3Request<dto::GetBucketCorsInput>,
-    ) -> S3Result<S3Response<dto::GetBucketCorsOutput>> {
-        self.on_get_bucket_cors(request).await
-    }
-    async fn get_bucket_notification_configuration(
-        &self,
-        request: S3Request<dto::GetBucketNotificationConfigurationInput>,
-    ) -> S3Result<S3Response<dto::GetBucketNotificationConfigurationOutput>> {
-        self.on_get_bucket_notification_configuration(request).await
-    }
-    async fn put_bucket_notification_configuration(
-        &self,
-        request: S3Request<dto::PutBucketNotificationConfigurationInput>,
-    ) -> S3Result<S3Response<dto::PutBucketNotificationConfigurationOutput>> {
-        self.on_put_bucket_notification_configuration(request).await
-    }
-    async fn list_objects(
-        &self,
-        request: S3Request<dto::ListObjectsInput>,
-    ) -> S3Result<S3Response<dto::ListObjectsOutput>> {
-        self.on_list_objects(request).await
-    }
-    async fn list_objects_v2(
-        &self,
-        request: S3Request<dto::ListObjectsV2Input>,
-    ) -> S3Result<S3Response<dto::ListObjectsV2Output>> {
-        self.on_list_objects_v2(request).await
-    }
-    async fn list_object_versions(
-        &self,
-        request: S3Request<dto::ListObjectVersionsInput>,
-    ) -> S3Result<S3Response<dto::ListObjectVersionsOutput>> {
-        self.on_list_object_versions(request).await
-    }
-    async fn list_multipart_uploads(
-        &self,
-        request: S3Request<dto::ListMultipartUploadsInput>,
-    ) -> S3Result<S3Response<dto::ListMultipartUploadsOutput>> {
-        self.on_list_multipart_uploads(request).await
-    }
-    async fn list_parts(
-        &self,
-        request: S3Request<dto::ListPartsInput>,
-    ) -> S3Result<S3Response<dto::ListPartsOutput>> {
-        self.on_list_parts(request).await
-    }
-    async fn put_object(
-        &self,
-        request: S3Request<dto::PutObjectInput>,
-    ) -> S3Result<S3Response<dto::PutObjectOutput>> {
-        self.on_put_object(request).await
-    }
-    async fn post_object(
-        &self,
-        request: S3Request<dto::PostObjectInput>,
-    ) -> S3Result<S3Response<dto::PostObjectOutput>> {
-        self.on_post_object(request).await
-    }
-    async fn get_object(
-        &self,
-        request: S3Request<dto::GetObjectInput>,
-    ) -> S3Result<S3Response<dto::GetObjectOutput>> {
-        self.on_get_object(request).await
-    }
-    async fn head_object(
-        &self,
-        request: S3Request<dto::HeadObjectInput>,
-    ) -> S3Result<S3Response<dto::HeadObjectOutput>> {
-        self.on_head_object(request).await
-    }
-    async fn get_object_attributes(
-        &self,
-        request: S3Request<dto::GetObjectAttributesInput>,
-    ) -> S3Result<S3Response<dto::GetObjectAttributesOutput>> {
-        self.on_get_object_attributes(request).await
-    }
-    async fn delete_object(
-        &self,
-        request: S3Request<dto::DeleteObjectInput>,
-    ) -> S3Result<S3Response<dto::DeleteObjectOutput>> {
-        self.on_delete_object(request).await
-    }
-    async fn delete_objects(
-        &self,
-        request: S3Request<dto::DeleteObjectsInput>,
-    ) -> S3Result<S3Response<dto::DeleteObjectsOutput>> {
-        self.on_delete_objects(request).await
-    }
-    async fn copy_object(
-        &self,
-        request: S3Request<dto::CopyObjectInput>,
-    ) -> S3Result<S3Response<dto::CopyObjectOutput>> {
-        self.on_copy_object(request).await
-    }
-    async fn create_multipart_upload(
-        &self,
-        request: S3Request<dto::CreateMultipartUploadInput>,
-    ) -> S3Result<S3Response<dto::CreateMultipartUploadOutput>> {
-        self.on_create_multipart_upload(request).await
-    }
-    async fn upload_part(
-        &self,
-        request: S3Request<dto::UploadPartInput>,
-    ) -> S3Result<S3Response<dto::UploadPartOutput>> {
-        self.on_upload_part(request).await
-    }
-    async fn upload_part_copy(
-        &self,
-        request: S3Request<dto::UploadPartCopyInput>,
-    ) -> S3Result<S3Response<dto::UploadPartCopyOutput>> {
-        self.on_upload_part_copy(request).await
-    }
-    async fn complete_multipart_upload(
-        &self,
-        request: S3Request<dto::CompleteMultipartUploadInput>,
-    ) -> S3Result<S3Response<dto::CompleteMultipartUploadOutput>> {
-        self.on_complete_multipart_upload(request).await
-    }
-    async fn abort_multipart_upload(
-        &self,
-        request: S3Request<dto::AbortMultipartUploadInput>,
-    ) -> S3Result<S3Response<dto::AbortMultipartUploadOutput>> {
-        self.on_abort_multipart_upload(request).await
-    }
     operations! {
+        list_buckets = on_list_buckets(): ListBucketsInput -> ListBucketsOutput;
+        create_bucket = on_create_bucket(): CreateBucketInput -> CreateBucketOutput;
+        head_bucket = on_head_bucket(): HeadBucketInput -> HeadBucketOutput;
+        delete_bucket = on_delete_bucket(): DeleteBucketInput -> DeleteBucketOutput;
+        get_bucket_location = on_get_bucket_location(): GetBucketLocationInput -> GetBucketLocationOutput;
+        get_bucket_versioning = on_get_bucket_versioning(): GetBucketVersioningInput -> GetBucketVersioningOutput;
+        put_bucket_versioning = on_put_bucket_versioning(): PutBucketVersioningInput -> PutBucketVersioningOutput;
+        get_bucket_acl = on_get_bucket_acl(): GetBucketAclInput -> GetBucketAclOutput;
+        get_object_acl = on_get_object_acl(): GetObjectAclInput -> GetObjectAclOutput;
+        get_bucket_policy = on_get_bucket_policy(): GetBucketPolicyInput -> GetBucketPolicyOutput;
+        get_bucket_lifecycle_configuration = on_get_bucket_lifecycle_configuration(): GetBucketLifecycleConfigurationInput -> GetBucketLifecycleConfigurationOutput;
+        put_bucket_lifecycle_configuration = on_put_bucket_lifecycle_configuration(): PutBucketLifecycleConfigurationInput -> PutBucketLifecycleConfigurationOutput;
+        delete_bucket_lifecycle = on_delete_bucket_lifecycle(): DeleteBucketLifecycleInput -> DeleteBucketLifecycleOutput;
+        get_bucket_cors = on_get_bucket_cors(): GetBucketCorsInput -> GetBucketCorsOutput;
+        get_bucket_notification_configuration = on_get_bucket_notification_configuration(): GetBucketNotificationConfigurationInput -> GetBucketNotificationConfigurationOutput;
+        put_bucket_notification_configuration = on_put_bucket_notification_configuration(): PutBucketNotificationConfigurationInput -> PutBucketNotificationConfigurationOutput;
+        list_objects = on_list_objects(): ListObjectsInput -> ListObjectsOutput;
+        list_objects_v2 = on_list_objects_v2(): ListObjectsV2Input -> ListObjectsV2Output;
+        list_object_versions = on_list_object_versions(): ListObjectVersionsInput -> ListObjectVersionsOutput;
+        list_multipart_uploads = on_list_multipart_uploads(): ListMultipartUploadsInput -> ListMultipartUploadsOutput;
+        list_parts = on_list_parts(): ListPartsInput -> ListPartsOutput;
+        put_object = on_put_object(): PutObjectInput -> PutObjectOutput;
+        post_object = on_post_object(): PostObjectInput -> PostObjectOutput;
+        get_object = on_get_object(): GetObjectInput -> GetObjectOutput;
+        head_object = on_head_object(): HeadObjectInput -> HeadObjectOutput;
+        get_object_attributes = on_get_object_attributes(): GetObjectAttributesInput -> GetObjectAttributesOutput;
+        delete_object = on_delete_object(): DeleteObjectInput -> DeleteObjectOutput;
+        delete_objects = on_delete_objects(): DeleteObjectsInput -> DeleteObjectsOutput;
+        copy_object = on_copy_object(): CopyObjectInput -> CopyObjectOutput;
+        create_multipart_upload = on_create_multipart_upload(): CreateMultipartUploadInput -> CreateMultipartUploadOutput;
+        upload_part = on_upload_part(): UploadPartInput -> UploadPartOutput;
+        upload_part_copy = on_upload_part_copy(): UploadPartCopyInput -> UploadPartCopyOutput;
+        complete_multipart_upload = on_complete_multipart_upload(): CompleteMultipartUploadInput -> CompleteMultipartUploadOutput;
+        abort_multipart_upload = on_abort_multipart_upload(): AbortMultipartUploadInput -> AbortMultipartUploadOutput;
         get_object_tagging = on_get_object_tagging(): GetObjectTaggingInput -> GetObjectTaggingOutput;
         put_object_tagging = on_put_object_tagging(): PutObjectTaggingInput -> PutObjectTaggingOutput;
         delete_object_tagging = on_delete_object_tagging(): DeleteObjectTaggingInput -> DeleteObjectTaggingOutput;

@@ -1,17 +1,16 @@
 //! Handlers for a bucket's event notification configuration.
 
 use super::operations::{Operations, extract_access_request};
-use crate::errors::{self, Rejection, to_s3_error};
+use crate::errors::{HandlerResult, Rejection, invalid_argument};
 use s3s::dto::{
     Event, FilterRule, FilterRuleName, GetBucketNotificationConfigurationInput,
     GetBucketNotificationConfigurationOutput, NotificationConfiguration,
     NotificationConfigurationFilter, PutBucketNotificationConfigurationInput,
     PutBucketNotificationConfigurationOutput, QueueConfiguration, S3KeyFilter,
 };
-use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
+use s3s::{S3Request, S3Response};
 use serde_json::json;
 use std::collections::BTreeSet;
-use tenfour_metadata_client::api::cluster::BucketChange;
 use tenfour_ops::dates::iso_date;
 use tenfour_ops::notification::{
     DOCUMENT_NAME, NotificationRule, NotificationRules, parse_event_target_arn,
@@ -24,11 +23,9 @@ impl Operations {
     pub(super) async fn on_get_bucket_notification_configuration(
         &self,
         request: S3Request<GetBucketNotificationConfigurationInput>,
-    ) -> S3Result<S3Response<GetBucketNotificationConfigurationOutput>> {
+    ) -> HandlerResult<GetBucketNotificationConfigurationOutput> {
         let access_request = extract_access_request(&request, &request.input.bucket)?;
-        let settings = buckets::authorized_settings(&*self.backend, &access_request)
-            .await
-            .map_err(to_s3_error)?;
+        let settings = buckets::authorized_settings(&*self.backend, &access_request).await?;
         let notification_rules = settings
             .documents
             .get(DOCUMENT_NAME)
@@ -48,20 +45,15 @@ impl Operations {
     pub(super) async fn on_put_bucket_notification_configuration(
         &self,
         request: S3Request<PutBucketNotificationConfigurationInput>,
-    ) -> S3Result<S3Response<PutBucketNotificationConfigurationOutput>> {
+    ) -> HandlerResult<PutBucketNotificationConfigurationOutput> {
         let access_request = extract_access_request(&request, &request.input.bucket)?;
-        buckets::authorized_bucket(&*self.backend, &access_request)
-            .await
-            .map_err(to_s3_error)?;
+        buckets::authorized_bucket(&*self.backend, &access_request).await?;
         let input = request.input;
-        let notification_rules =
-            parse_rules(input.notification_configuration).map_err(to_s3_error)?;
+        let notification_rules = parse_rules(input.notification_configuration)?;
         notification_rules
             .check()
-            .map_err(|error| to_s3_error(invalid_argument(error.to_string())))?;
-        let target_names = self
-            .resolve_event_targets(&notification_rules)
-            .map_err(to_s3_error)?;
+            .map_err(|error| invalid_argument(error.to_string()))?;
+        let target_names = self.resolve_event_targets(&notification_rules)?;
         if input.skip_destination_validation != Some(true) {
             let request_id = request
                 .extensions
@@ -69,18 +61,12 @@ impl Operations {
                 .map_or("", |context| &*context.request_id);
             for target_name in &target_names {
                 self.send_test_event(target_name, &input.bucket, request_id)
-                    .await
-                    .map_err(to_s3_error)?;
+                    .await?;
             }
         }
         let rules_json = (!notification_rules.0.is_empty()).then(|| notification_rules.to_json());
-        let settings_change = BucketChange::Document {
-            name: DOCUMENT_NAME.to_owned(),
-            text: rules_json,
-        };
-        buckets::change_settings(&*self.backend, &access_request, settings_change)
-            .await
-            .map_err(to_s3_error)?;
+        self.set_setting(&access_request, DOCUMENT_NAME, rules_json)
+            .await?;
         Ok(S3Response::new(
             PutBucketNotificationConfigurationOutput::default(),
         ))
@@ -138,10 +124,6 @@ impl Operations {
             )
         })
     }
-}
-
-fn invalid_argument(message: impl Into<std::borrow::Cow<'static, str>>) -> Rejection {
-    errors::rejection(S3ErrorCode::InvalidArgument, message)
 }
 
 fn destination_error(target_name_or_arn: &str, reason: &str) -> Rejection {

@@ -1,13 +1,14 @@
 //! Handlers for PutObject, DeleteObject, DeleteObjects and CopyObject.
 
 use super::encryption::to_header_map;
+use super::listings::none_if_empty;
 use super::operations::{
     DEFAULT_CHECKSUM_KIND, Operations, extract_access_request, extract_requester, header,
 };
 use super::retention::require_checksum;
 use super::translate::{self, ChecksumFields, etag_to_dto, timestamp_to_dto};
 use crate::body::expected::{ExpectedDigests, reject_transient_checksums};
-use crate::errors::{self, Rejection, to_s3_error};
+use crate::errors::{self, HandlerResult, Rejection};
 use crate::query::percent_encode;
 use crate::request::auth::parse_bucket_name;
 use crate::request::headers::{extract_stored_headers, joined_header_values};
@@ -20,7 +21,7 @@ use s3s::dto::{
     DeleteObjectOutput, DeleteObjectsInput, DeleteObjectsOutput, DeletedObject, MetadataDirective,
     ObjectIdentifier, PutObjectInput, PutObjectOutput,
 };
-use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
+use s3s::{S3ErrorCode, S3Request, S3Response};
 use tenfour_metadata_client::api::Precondition;
 use tenfour_metadata_client::api::index::DeleteConditions;
 use tenfour_metadata_client::api::index::replication::ReplicationStatus;
@@ -40,17 +41,14 @@ impl Operations {
     pub(super) async fn on_put_object(
         &self,
         request: S3Request<PutObjectInput>,
-    ) -> S3Result<S3Response<PutObjectOutput>> {
+    ) -> HandlerResult<PutObjectOutput> {
         let access_request = extract_access_request(&request, &request.input.bucket)?;
         let _permit = self.acquire_anonymous_upload_permit(&access_request)?;
-        let mut object_headers =
-            extract_stored_headers(canonical_headers(&request)).map_err(to_s3_error)?;
+        let mut object_headers = extract_stored_headers(canonical_headers(&request))?;
         if attributes::requests_object_lock(&object_headers) {
-            require_checksum(&request.headers).map_err(to_s3_error)?;
+            require_checksum(&request.headers)?;
         }
-        retention::validate_lock_headers(&*self.backend, &access_request, &object_headers)
-            .await
-            .map_err(to_s3_error)?;
+        retention::validate_lock_headers(&*self.backend, &access_request, &object_headers).await?;
         self.add_acl_to_stored_headers(
             &access_request,
             canonical_headers(&request),
@@ -59,16 +57,14 @@ impl Operations {
         .await?;
         let requested_encryption =
             self.parse_requested_encryption(&request.extensions, canonical_headers(&request))?;
-        let key = translate::parse_key(&request.input.key).map_err(to_s3_error)?;
-        let append_request =
-            parse_append_request(canonical_headers(&request)).map_err(to_s3_error)?;
+        let key = translate::parse_key(&request.input.key)?;
+        let append_request = parse_append_request(canonical_headers(&request))?;
         let write_encryption = if append_request.is_some() {
             WriteEncryption::for_append(&*self.backend, &access_request, &key, requested_encryption)
                 .await
         } else {
             WriteEncryption::new(&*self.backend, &access_request, requested_encryption).await
-        }
-        .map_err(to_s3_error)?;
+        }?;
         write_encryption.add_to_headers(&mut object_headers);
         if let Some(replica_identity) = self
             .checked_replica_identity(&request.extensions, &access_request, &request.input.key)
@@ -76,15 +72,17 @@ impl Operations {
         {
             replica_identity.add_to_headers(&mut object_headers);
         }
-        let precondition = parse_put_precondition(&request.input)?;
+        let precondition = translate::parse_write_precondition(
+            request.input.if_match.as_ref(),
+            request.input.if_none_match.as_ref(),
+        )?;
         let write_access_request = reading::with_precondition_permission(
             &*self.backend,
             &access_request,
             &key,
             &precondition,
         )
-        .await
-        .map_err(to_s3_error)?;
+        .await?;
         let destination = match append_request {
             Some(request) => WriteDestination::Append {
                 key: key.clone(),
@@ -147,30 +145,28 @@ impl Operations {
     pub(super) async fn on_delete_object(
         &self,
         request: S3Request<DeleteObjectInput>,
-    ) -> S3Result<S3Response<DeleteObjectOutput>> {
+    ) -> HandlerResult<DeleteObjectOutput> {
         let access_request = extract_access_request(&request, &request.input.bucket)?;
         let input = request.input;
         if let Some(replica_identity) = self
             .checked_replica_identity(&request.extensions, &access_request, &input.key)
             .await?
         {
-            let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
+            let key = translate::parse_key(&input.key)?;
             let commit_result = replica_identity
                 .commit_delete_marker(&*self.backend, &access_request, &key)
                 .await;
             return Ok(S3Response::new(DeleteObjectOutput {
                 delete_marker: Some(true),
-                version_id: Some(commit_result.map_err(to_s3_error)?),
+                version_id: Some(commit_result?),
                 ..DeleteObjectOutput::default()
             }));
         }
         let delete_request = DeleteRequest {
-            key: translate::parse_key(&input.key).map_err(to_s3_error)?,
-            version: translate::parse_version_id(input.version_id.as_deref())
-                .map_err(to_s3_error)?,
+            key: translate::parse_key(&input.key)?,
+            version: translate::parse_version_id(input.version_id.as_deref())?,
             conditions: DeleteConditions {
-                precondition: translate::parse_write_precondition(input.if_match.as_ref(), None)
-                    .map_err(to_s3_error)?,
+                precondition: translate::parse_write_precondition(input.if_match.as_ref(), None)?,
                 modified_s: input
                     .if_match_last_modified_time
                     .map(translate::time_condition_to_seconds),
@@ -179,9 +175,8 @@ impl Operations {
             },
             bypass_governance: input.bypass_governance_retention == Some(true),
         };
-        let delete_outcome = delete::delete_one(&*self.backend, &access_request, &delete_request)
-            .await
-            .map_err(to_s3_error)?;
+        let delete_outcome =
+            delete::delete_one(&*self.backend, &access_request, &delete_request).await?;
         Ok(S3Response::new(DeleteObjectOutput {
             delete_marker: delete_outcome.is_delete_marker.then_some(true),
             version_id: delete_outcome
@@ -195,16 +190,13 @@ impl Operations {
     pub(super) async fn on_delete_objects(
         &self,
         request: S3Request<DeleteObjectsInput>,
-    ) -> S3Result<S3Response<DeleteObjectsOutput>> {
+    ) -> HandlerResult<DeleteObjectsOutput> {
         let access_request = extract_access_request(&request, &request.input.bucket)?;
         let object_identifiers = request.input.delete.objects;
         let is_quiet = request.input.delete.quiet == Some(true);
         if object_identifiers.is_empty() || object_identifiers.len() > LIST_KEYS_MAX {
             let message = "The XML you provided was not well-formed: a DeleteObjects request must list 1 to 1,000 objects.";
-            return Err(to_s3_error(errors::rejection(
-                S3ErrorCode::MalformedXML,
-                message,
-            )));
+            return Err(errors::rejection(S3ErrorCode::MalformedXML, message));
         }
         let bypass_governance = request.input.bypass_governance_retention == Some(true);
         let mut deleted_objects = Vec::new();
@@ -224,7 +216,7 @@ impl Operations {
             }
         }
         if access_request.requester().is_anonymous() && pending_deletions.is_empty() {
-            return Err(to_s3_error(AccessError::Denied));
+            return Err(AccessError::Denied.into());
         }
         let delete_requests = pending_deletions
             .iter()
@@ -239,11 +231,10 @@ impl Operations {
                 Err(error) => failures.push(to_delete_error(&identifier, error.into())),
             }
         }
-        let none_if_empty = |list: Vec<DeletedObject>| (!list.is_empty()).then_some(list);
-        let error_entries = (!failures.is_empty()).then_some(failures);
+
         Ok(S3Response::new(DeleteObjectsOutput {
             deleted: none_if_empty(deleted_objects),
-            errors: error_entries,
+            errors: none_if_empty(failures),
             request_charged: None,
         }))
     }
@@ -251,11 +242,11 @@ impl Operations {
     pub(super) async fn on_copy_object(
         &self,
         request: S3Request<CopyObjectInput>,
-    ) -> S3Result<S3Response<CopyObjectOutput>> {
+    ) -> HandlerResult<CopyObjectOutput> {
         let access_request = extract_access_request(&request, &request.input.bucket)?;
-        reject_transient_checksums(&request.headers).map_err(to_s3_error)?;
+        reject_transient_checksums(&request.headers)?;
         let input = &request.input;
-        let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
+        let key = translate::parse_key(&input.key)?;
         let source_conditions = translate::parse_read_conditions(
             input.copy_source_if_match.as_ref(),
             input.copy_source_if_none_match.as_ref(),
@@ -278,20 +269,14 @@ impl Operations {
             None | Some(MetadataDirective::COPY) => false,
             Some(MetadataDirective::REPLACE) => true,
             Some(_) => {
-                return Err(to_s3_error(errors::rejection(
-                    S3ErrorCode::InvalidArgument,
-                    "Unknown metadata directive.",
-                )));
+                return Err(errors::invalid_argument("Unknown metadata directive."));
             }
         };
         let replaces_tags = match header(&request, "x-amz-tagging-directive") {
             None | Some("COPY") => false,
             Some("REPLACE") => true,
             Some(_) => {
-                return Err(to_s3_error(errors::rejection(
-                    S3ErrorCode::InvalidArgument,
-                    "Unknown tagging directive.",
-                )));
+                return Err(errors::invalid_argument("Unknown tagging directive."));
             }
         };
         let has_changes = replaces_metadata
@@ -314,13 +299,9 @@ impl Operations {
             let message = "This copy request is illegal because it is trying to copy an object to itself \
                  without changing the object's metadata, storage class, website redirect location \
                  or encryption attributes.";
-            return Err(to_s3_error(errors::rejection(
-                S3ErrorCode::InvalidRequest,
-                message,
-            )));
+            return Err(errors::invalid_request(message));
         }
-        let precondition =
-            translate::precondition_from_headers(&request.headers).map_err(to_s3_error)?;
+        let precondition = translate::precondition_from_headers(&request.headers)?;
         let source_tags = if replaces_tags {
             None
         } else {
@@ -332,21 +313,17 @@ impl Operations {
         );
         write_access_request
             .authorize_with_refresh(&*self.backend)
-            .await
-            .map_err(to_s3_error)?;
+            .await?;
         let write_access_request = reading::with_precondition_permission(
             &*self.backend,
             &write_access_request,
             &key,
             &precondition,
         )
-        .await
-        .map_err(to_s3_error)?;
-        let mut object_headers =
-            extract_stored_headers(canonical_headers(&request)).map_err(to_s3_error)?;
+        .await?;
+        let mut object_headers = extract_stored_headers(canonical_headers(&request))?;
         retention::validate_lock_headers(&*self.backend, &write_access_request, &object_headers)
-            .await
-            .map_err(to_s3_error)?;
+            .await?;
         self.add_acl_to_stored_headers(
             &write_access_request,
             canonical_headers(&request),
@@ -355,13 +332,11 @@ impl Operations {
         .await?;
         let write_encryption =
             WriteEncryption::new(&*self.backend, &write_access_request, requested_encryption)
-                .await
-                .map_err(to_s3_error)?;
+                .await?;
         write_encryption.add_to_headers(&mut object_headers);
         let (new_headers, new_attributes) = attributes::split_attributes(object_headers);
         let requested_checksum =
-            translate::parse_upload_checksum(input.checksum_algorithm.as_ref(), None)
-                .map_err(to_s3_error)?;
+            translate::parse_upload_checksum(input.checksum_algorithm.as_ref(), None)?;
         let build_copy_target = |source_manifest: &Manifest, source_attributes: &Attributes| {
             let source_checksum_kind = source_manifest
                 .checksums
@@ -416,7 +391,7 @@ impl Operations {
                 checksum_kinds: vec![checksum_kind],
             })
         };
-        let copy_result = self
+        let (put_result, source_version_id) = self
             .copy_limiter
             .copy_with_permit(
                 &*self.backend,
@@ -425,8 +400,7 @@ impl Operations {
                 &write_encryption,
                 build_copy_target,
             )
-            .await;
-        let (put_result, source_version_id) = copy_result.map_err(to_s3_error)?;
+            .await?;
         let checksum_fields = ChecksumFields::new(&put_result.summary.checksums);
         let copy_object_result = CopyObjectResult {
             e_tag: Some(etag_to_dto(put_result.summary.etag)),
@@ -502,39 +476,32 @@ impl Operations {
 pub(super) fn parse_copy_source<T>(
     request: &S3Request<T>,
     copy_source_dto: &CopySource,
-) -> S3Result<CopySourceSpec> {
+) -> Result<CopySourceSpec, Rejection> {
     let CopySource::Bucket {
         bucket,
         key,
         version_id,
     } = copy_source_dto
     else {
-        return Err(to_s3_error(errors::not_implemented(
+        return Err(errors::not_implemented(
             "An access point as the source of a copy",
-        )));
+        ));
     };
     let expected_owner = header(request, "x-amz-source-expected-bucket-owner");
     let actions = actions::for_operation("GetObject", version_id.is_some()).unwrap_or_default();
-    let access_request = extract_requester(request)?.access_request(
-        parse_bucket_name(bucket).map_err(to_s3_error)?,
-        expected_owner,
-    );
+    let access_request = extract_requester(&request.extensions)?
+        .access_request(parse_bucket_name(bucket)?, expected_owner);
     let access_request = access_request.with_separate_audit_entry(version_id.as_deref());
     Ok(CopySourceSpec {
         read_access_request: access_request
             .for_actions(actions, Some(key))
             .with_condition_keys(condition_keys::from_version_id(version_id.as_deref())),
-        key: translate::parse_key(key).map_err(to_s3_error)?,
-        version: translate::parse_version_id(version_id.as_deref()).map_err(to_s3_error)?,
+        key: translate::parse_key(key)?,
+        version: translate::parse_version_id(version_id.as_deref())?,
         range: ReadRange::All,
         conditions: tenfour_ops::conditions::ReadConditions::default(),
         customer_key: None,
     })
-}
-
-fn parse_put_precondition(input: &PutObjectInput) -> S3Result<Precondition> {
-    translate::parse_write_precondition(input.if_match.as_ref(), input.if_none_match.as_ref())
-        .map_err(to_s3_error)
 }
 
 /// Returns whether the request's headers select a checksum algorithm.

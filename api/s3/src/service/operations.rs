@@ -3,12 +3,14 @@
 
 use crate::body::expected::ExpectedDigests;
 use crate::body::payload::{BodySource, RawBody};
-use crate::errors::{self, to_s3_error};
+use crate::errors::{self, Rejection};
 use crate::request::auth::parse_bucket_name;
 use crate::request::signature::RequestRules;
+use hyper::HeaderMap;
 use hyper::body::Incoming;
+use hyper::http::Extensions;
 use s3s::dto::Owner;
-use s3s::{S3Error, S3ErrorCode, S3Request, S3Result};
+use s3s::{S3ErrorCode, S3Request};
 use std::sync::Arc;
 use tenfour_api_rdma::token::TokenService;
 use tenfour_metadata_client::api::Bucket;
@@ -66,14 +68,14 @@ impl Operations {
     pub(super) fn acquire_anonymous_upload_permit(
         &self,
         access_request: &AccessRequest,
-    ) -> S3Result<Option<SemaphorePermit<'_>>> {
+    ) -> Result<Option<SemaphorePermit<'_>>, Rejection> {
         if !access_request.requester().is_anonymous() {
             return Ok(None);
         }
         self.anonymous_upload_permits
             .try_acquire()
             .map(Some)
-            .map_err(|_| to_s3_error(slow_down()))
+            .map_err(|_| slow_down())
     }
 
     pub(super) fn bucket_owner_dto(&self, bucket: &Bucket) -> Owner {
@@ -109,14 +111,9 @@ pub(super) fn request_url<T>(request: &S3Request<T>) -> String {
 
 /// Returns the requester, which the authorization hook (`AccessCheck`) stored in the request's
 /// extensions.
-pub(super) fn extract_requester<T>(request: &S3Request<T>) -> S3Result<Requester> {
-    let requester = request.extensions.get::<Requester>().cloned();
-    requester.ok_or_else(|| {
-        to_s3_error(errors::rejection(
-            S3ErrorCode::AccessDenied,
-            "Access Denied",
-        ))
-    })
+pub(super) fn extract_requester(extensions: &Extensions) -> Result<Requester, Rejection> {
+    let requester = extensions.get::<Requester>().cloned();
+    requester.ok_or_else(|| errors::rejection(S3ErrorCode::AccessDenied, "Access Denied"))
 }
 
 /// Returns the value of a request header, or `None` if it is absent or not printable ASCII.
@@ -132,17 +129,26 @@ pub(super) fn header<'a, T>(request: &'a S3Request<T>, name: &str) -> Option<&'a
 pub(super) fn extract_access_request<T>(
     request: &S3Request<T>,
     bucket: &str,
-) -> S3Result<AccessRequest> {
-    if let Some(access_request) = request
-        .extensions
+) -> Result<AccessRequest, Rejection> {
+    access_request_from(&request.extensions, &request.headers, bucket)
+}
+
+// Not generic, so that it is compiled once for all operations.
+fn access_request_from(
+    extensions: &Extensions,
+    headers: &HeaderMap,
+    bucket: &str,
+) -> Result<AccessRequest, Rejection> {
+    if let Some(access_request) = extensions
         .get::<AccessRequest>()
         .filter(|access_request| access_request.bucket().as_str() == bucket)
     {
         return Ok(access_request.clone());
     }
-    let bucket = parse_bucket_name(bucket).map_err(to_s3_error)?;
-    Ok(extract_requester(request)?
-        .access_request(bucket, header(request, "x-amz-expected-bucket-owner")))
+    let bucket = parse_bucket_name(bucket)?;
+    let expected_owner = headers.get("x-amz-expected-bucket-owner");
+    let expected_owner = expected_owner.and_then(|value| value.to_str().ok());
+    Ok(extract_requester(extensions)?.access_request(bucket, expected_owner))
 }
 
 /// Opens the request body for reading. The returned flag says whether the body has signed
@@ -151,10 +157,10 @@ pub(super) fn extract_access_request<T>(
 pub(super) fn open_body<T>(
     request: &S3Request<T>,
     default_checksum_kinds: &[ChecksumKind],
-) -> S3Result<(BodySource<Incoming>, bool)> {
+) -> Result<(BodySource<Incoming>, bool), Rejection> {
     let raw_body = request.extensions.get::<RawBody>();
-    let expected_digests = ExpectedDigests::from_headers(&request.headers).map_err(to_s3_error)?;
-    let requester = extract_requester(request)?;
+    let expected_digests = ExpectedDigests::from_headers(&request.headers)?;
+    let requester = extract_requester(&request.extensions)?;
     let amz_date = header(request, "x-amz-date").unwrap_or_default();
     let opened_body = raw_body.and_then(|raw_body| {
         let body_source = raw_body.open(
@@ -168,25 +174,19 @@ pub(super) fn open_body<T>(
     // `RawBody` is missing only if `guard::admit_request` did not recognise the URL path as an
     // object path.
     opened_body.ok_or_else(|| {
-        to_s3_error(errors::rejection(
-            S3ErrorCode::InvalidURI,
-            "Couldn't parse the specified URI.",
-        ))
+        errors::rejection(S3ErrorCode::InvalidURI, "Couldn't parse the specified URI.")
     })
 }
 
 /// Converts a write error to an S3 error. `SourceError::SignatureMismatch` means a bad chunk
 /// signature if the body has signed chunks, and otherwise a wrong payload hash.
-pub(super) fn map_write_error(error: WriteError, has_signed_chunks: bool) -> S3Error {
+pub(super) fn map_write_error(error: WriteError, has_signed_chunks: bool) -> Rejection {
     if has_signed_chunks && matches!(error, WriteError::Source(SourceError::SignatureMismatch)) {
         let message =
             "The signature of a chunk or of the trailers does not match the calculated signature.";
-        return to_s3_error(errors::rejection(
-            S3ErrorCode::SignatureDoesNotMatch,
-            message,
-        ));
+        return errors::rejection(S3ErrorCode::SignatureDoesNotMatch, message);
     }
-    to_s3_error(error)
+    Rejection::from(error)
 }
 
 /// Builds the `Owner` element of a response.

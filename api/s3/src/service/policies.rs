@@ -1,13 +1,13 @@
 //! Handlers for bucket policies, including GetBucketPolicyStatus.
 
 use super::operations::{Operations, extract_access_request};
-use crate::errors::{self, Rejection, to_s3_error};
+use crate::errors::{self, HandlerResult, Rejection};
 use s3s::dto::{
     DeleteBucketPolicyInput, DeleteBucketPolicyOutput, GetBucketPolicyInput, GetBucketPolicyOutput,
     GetBucketPolicyStatusInput, GetBucketPolicyStatusOutput, PolicyStatus, PutBucketPolicyInput,
     PutBucketPolicyOutput,
 };
-use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
+use s3s::{S3ErrorCode, S3Request, S3Response};
 use tenfour_access::Policy;
 use tenfour_ops::buckets;
 use tenfour_ops::requester::{POLICY_DOCUMENT, PublicAccessBlock, StoredPolicy, iam_directory};
@@ -23,16 +23,14 @@ impl Operations {
     pub(super) async fn on_get_bucket_policy(
         &self,
         request: S3Request<GetBucketPolicyInput>,
-    ) -> S3Result<S3Response<GetBucketPolicyOutput>> {
+    ) -> HandlerResult<GetBucketPolicyOutput> {
         let access_request = extract_access_request(&request, &request.input.bucket)?;
-        let settings = buckets::authorized_settings(&*self.backend, &access_request)
-            .await
-            .map_err(to_s3_error)?;
+        let settings = buckets::authorized_settings(&*self.backend, &access_request).await?;
         let no_policy_error = || {
-            to_s3_error(errors::rejection(
+            errors::rejection(
                 S3ErrorCode::NoSuchBucketPolicy,
                 "The bucket policy does not exist",
-            ))
+            )
         };
         let StoredPolicy {
             text,
@@ -49,10 +47,10 @@ impl Operations {
     pub(super) async fn on_get_bucket_policy_status(
         &self,
         request: S3Request<GetBucketPolicyStatusInput>,
-    ) -> S3Result<S3Response<GetBucketPolicyStatusOutput>> {
+    ) -> HandlerResult<GetBucketPolicyStatusOutput> {
         let access_request = extract_access_request(&request, &request.input.bucket)?;
-        let config = self.backend.refresh_config().await.map_err(to_s3_error)?;
-        let bucket = access_request.check(&config).map_err(to_s3_error)?;
+        let config = self.backend.refresh_config().await?;
+        let bucket = access_request.check(&config)?;
         let settings = config.bucket_settings(bucket.id);
         let policy = StoredPolicy::from_settings(&settings)
             .and_then(|stored_policy| stored_policy.parse().ok());
@@ -71,7 +69,7 @@ impl Operations {
     pub(super) async fn on_put_bucket_policy(
         &self,
         request: S3Request<PutBucketPolicyInput>,
-    ) -> S3Result<S3Response<PutBucketPolicyOutput>> {
+    ) -> HandlerResult<PutBucketPolicyOutput> {
         let access_request = extract_access_request(&request, &request.input.bucket)?;
         // Strip the byte order mark that some editors put at the start of a policy file.
         let policy_text = request
@@ -79,28 +77,22 @@ impl Operations {
             .policy
             .trim_start_matches('\u{feff}')
             .to_owned();
-        let settings = buckets::authorized_settings(&*self.backend, &access_request)
-            .await
-            .map_err(to_s3_error)?;
-        let policy = parse_policy(&policy_text, &request.input.bucket).map_err(to_s3_error)?;
+        let settings = buckets::authorized_settings(&*self.backend, &access_request).await?;
+        let policy = parse_policy(&policy_text, &request.input.bucket)?;
         let bind_result =
             iam_directory(&self.backend.config()).bind_bucket_policy_principals(&policy);
-        let principal_ids =
-            bind_result.map_err(|error| to_s3_error(malformed_policy(error.to_string())))?;
+        let principal_ids = bind_result.map_err(|error| malformed_policy(error.to_string()))?;
         if policy.is_public() && PublicAccessBlock::from_settings(&settings).block_public_policy {
             let message = "Access Denied: the policy is public, and the bucket's public access block \
                  (BlockPublicPolicy) does not allow public policies.";
-            return Err(to_s3_error(errors::rejection(
-                S3ErrorCode::AccessDenied,
-                message,
-            )));
+            return Err(errors::rejection(S3ErrorCode::AccessDenied, message));
         }
         let policy_document = StoredPolicy {
             text: &policy_text,
             principal_ids,
         }
         .to_document(self.backend.feature_level());
-        self.set_setting(&access_request, POLICY_DOCUMENT, policy_document)
+        self.set_setting(&access_request, POLICY_DOCUMENT, Some(policy_document))
             .await?;
         Ok(S3Response::new(PutBucketPolicyOutput {}))
     }
@@ -108,7 +100,7 @@ impl Operations {
     pub(super) async fn on_delete_bucket_policy(
         &self,
         request: S3Request<DeleteBucketPolicyInput>,
-    ) -> S3Result<S3Response<DeleteBucketPolicyOutput>> {
+    ) -> HandlerResult<DeleteBucketPolicyOutput> {
         let access_request = extract_access_request(&request, &request.input.bucket)?;
         self.remove_setting(&access_request, POLICY_DOCUMENT)
             .await?;

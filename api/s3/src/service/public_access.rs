@@ -2,20 +2,20 @@
 
 use super::operations::{Operations, extract_access_request};
 use super::settings::{DELETED_SETTING, parse_document, serialize_document};
-use crate::errors::{custom_rejection, to_s3_error};
+use crate::errors::{HandlerResult, custom_rejection};
 use s3s::dto::{
     DeletePublicAccessBlockInput, DeletePublicAccessBlockOutput, GetPublicAccessBlockInput,
     GetPublicAccessBlockOutput, PublicAccessBlockConfiguration, PutPublicAccessBlockInput,
     PutPublicAccessBlockOutput,
 };
-use s3s::{S3Request, S3Response, S3Result};
+use s3s::{S3Request, S3Response};
 use tenfour_ops::requester::PUBLIC_ACCESS_DOCUMENT;
 
 impl Operations {
     pub(super) async fn on_get_public_access_block(
         &self,
         request: S3Request<GetPublicAccessBlockInput>,
-    ) -> S3Result<S3Response<GetPublicAccessBlockOutput>> {
+    ) -> HandlerResult<GetPublicAccessBlockOutput> {
         let access_request = extract_access_request(&request, &request.input.bucket)?;
         let configuration = match self
             .get_setting(&access_request, PUBLIC_ACCESS_DOCUMENT)
@@ -24,13 +24,13 @@ impl Operations {
         {
             Some(DELETED_SETTING) => {
                 let message = "The public access block configuration was not found";
-                return Err(to_s3_error(custom_rejection(
+                return Err(custom_rejection(
                     "NoSuchPublicAccessBlockConfiguration",
                     404,
                     message,
-                )));
+                ));
             }
-            Some(configuration_xml) => parse_document(configuration_xml).map_err(to_s3_error)?,
+            Some(configuration_xml) => parse_document(configuration_xml)?,
             None => block_all_configuration(),
         };
         Ok(S3Response::new(GetPublicAccessBlockOutput {
@@ -41,7 +41,7 @@ impl Operations {
     pub(super) async fn on_put_public_access_block(
         &self,
         request: S3Request<PutPublicAccessBlockInput>,
-    ) -> S3Result<S3Response<PutPublicAccessBlockOutput>> {
+    ) -> HandlerResult<PutPublicAccessBlockOutput> {
         let access_request = extract_access_request(&request, &request.input.bucket)?;
         let configuration = request.input.public_access_block_configuration;
         let default_to_false = |setting: Option<bool>| Some(setting == Some(true));
@@ -54,7 +54,7 @@ impl Operations {
         self.set_setting(
             &access_request,
             PUBLIC_ACCESS_DOCUMENT,
-            serialize_document(&normalized_configuration).map_err(to_s3_error)?,
+            Some(serialize_document(&normalized_configuration)?),
         )
         .await?;
         Ok(S3Response::new(PutPublicAccessBlockOutput::default()))
@@ -63,12 +63,12 @@ impl Operations {
     pub(super) async fn on_delete_public_access_block(
         &self,
         request: S3Request<DeletePublicAccessBlockInput>,
-    ) -> S3Result<S3Response<DeletePublicAccessBlockOutput>> {
+    ) -> HandlerResult<DeletePublicAccessBlockOutput> {
         let access_request = extract_access_request(&request, &request.input.bucket)?;
         self.set_setting(
             &access_request,
             PUBLIC_ACCESS_DOCUMENT,
-            DELETED_SETTING.to_owned(),
+            Some(DELETED_SETTING.to_owned()),
         )
         .await?;
         Ok(S3Response::new(DeletePublicAccessBlockOutput::default()))

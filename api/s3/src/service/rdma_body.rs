@@ -11,14 +11,14 @@
 use super::operations::{Operations, extract_requester, map_write_error, open_body};
 use crate::body::expected::ExpectedDigests;
 use crate::body::payload::{Framing, RawBody};
-use crate::errors::{self, to_s3_error};
+use crate::errors::{self, Rejection};
 use crate::request::normalize::canonical_headers;
 use crate::request::signature::RDMA_INFO_HEADER;
 use crate::response::headers::{self, TRANSPORT_HEADER, transport_value_for_protocol};
 use aws_lc_rs::digest::{SHA256, digest};
 use hyper::HeaderMap;
 use hyper::header::{CONTENT_LENGTH, HeaderName, HeaderValue};
-use s3s::{S3ErrorCode, S3Request, S3Result};
+use s3s::{S3ErrorCode, S3Request};
 use std::sync::atomic::Ordering;
 use tenfour_api_rdma::token::{
     DescriptorMemory, ExpectedChecksums, TransferError, WriteToClientError,
@@ -52,7 +52,7 @@ pub(super) enum BodyTransport {
 }
 
 /// Determines the requested body transport from the headers.
-pub(super) fn requested_body_transport(headers: &HeaderMap) -> S3Result<BodyTransport> {
+pub(super) fn requested_body_transport(headers: &HeaderMap) -> Result<BodyTransport, Rejection> {
     if let Some(value) = headers.get(TOKEN) {
         return parse_descriptor(value);
     }
@@ -87,9 +87,9 @@ fn find_vendor_descriptor(headers: &HeaderMap) -> Option<(&HeaderName, &HeaderVa
     })
 }
 
-fn parse_descriptor(value: &HeaderValue) -> S3Result<BodyTransport> {
+fn parse_descriptor(value: &HeaderValue) -> Result<BodyTransport, Rejection> {
     let invalid_descriptor_error =
-        |message: String| to_s3_error(TransferError::InvalidDescriptor(message));
+        |message: String| Rejection::from(TransferError::InvalidDescriptor(message));
     let descriptor_text = value.to_str().map_err(|_| {
         invalid_descriptor_error("The RDMA descriptor contains invalid characters.".to_owned())
     })?;
@@ -141,7 +141,7 @@ pub(crate) fn record_transfer(
 }
 
 /// Counts `error` as a declined or a failed RDMA transfer. Ignores all other errors.
-pub(crate) fn count_rdma_error(counters: &RdmaTokenCounters, error: &errors::Rejection) {
+pub(crate) fn count_rdma_error(counters: &RdmaTokenCounters, error: &Rejection) {
     let counter = match error.code() {
         "RDMANotSupported" => &counters.declined_requests,
         "RDMATransferFailed" => &counters.failed_transfers,
@@ -160,7 +160,7 @@ impl Operations {
         access_request: &AccessRequest,
         destination_and_encryption: (WriteDestination, &WriteEncryption),
         default_checksum_kinds: &[ChecksumKind],
-    ) -> S3Result<(PutResult, HeaderMap)> {
+    ) -> Result<(PutResult, HeaderMap), Rejection> {
         let transport = requested_body_transport(canonical_headers(request))?;
         let has_empty_body = request
             .extensions
@@ -178,9 +178,7 @@ impl Operations {
                     .await;
             }
             BodyTransport::Declined(reason) if has_empty_body => {
-                return Err(to_s3_error(
-                    self.count_and_convert_error(TransferError::NotSupported(reason)),
-                ));
+                return Err(self.count_and_convert_error(TransferError::NotSupported(reason)));
             }
             // Clients of NVIDIA's cuObject library may send both a descriptor and a body. Their
             // descriptors are recognized by having no established connection. Store the body.
@@ -190,10 +188,7 @@ impl Operations {
             BodyTransport::Rdma(_) => {
                 let message =
                     "The request has both an HTTP body and an RDMA descriptor: send only one.";
-                return Err(to_s3_error(errors::rejection(
-                    S3ErrorCode::InvalidRequest,
-                    message,
-                )));
+                return Err(errors::invalid_request(message));
             }
             BodyTransport::Declined(reason) => Some(reason),
             BodyTransport::Http => None,
@@ -227,7 +222,7 @@ impl Operations {
         (mut destination, write_encryption): (WriteDestination, &WriteEncryption),
         client_memory: DescriptorMemory,
         default_checksum_kinds: &[ChecksumKind],
-    ) -> S3Result<(PutResult, HeaderMap)> {
+    ) -> Result<(PutResult, HeaderMap), Rejection> {
         check_empty_payload(request)?;
         if let WriteDestination::Object { headers, .. } | WriteDestination::Append { headers, .. } =
             &mut destination
@@ -236,15 +231,11 @@ impl Operations {
             // readers of the object can see it.
             headers.0.retain(|(name, _)| name != DELL_DESCRIPTOR_HEADER);
         }
-        let expected_digests =
-            ExpectedDigests::from_headers(&request.headers).map_err(to_s3_error)?;
+        let expected_digests = ExpectedDigests::from_headers(&request.headers)?;
         if expected_digests.expects_trailer() {
             let message = "Trailers are not supported for a body sent over RDMA: send the checksum in an \
                  x-amz-checksum-* header.";
-            return Err(to_s3_error(errors::rejection(
-                S3ErrorCode::InvalidRequest,
-                message,
-            )));
+            return Err(errors::invalid_request(message));
         }
         let ExpectedDigests {
             md5,
@@ -264,13 +255,12 @@ impl Operations {
             transient_checksum,
             stored_checksum_kinds,
         };
-        let owner = extract_requester(request)?.account_name(&self.backend.config());
+        let owner = extract_requester(&request.extensions)?.account_name(&self.backend.config());
         let open_result = self
             .rdma_token_service
             .open_body_from_client_memory(&owner, &client_memory, expected_checksums)
             .await;
-        let mut rdma_source =
-            open_result.map_err(|error| to_s3_error(self.count_and_convert_error(error)))?;
+        let mut rdma_source = open_result.map_err(|error| self.count_and_convert_error(error))?;
         let put_result = write_encryption
             .store(
                 &*self.backend,
@@ -282,9 +272,8 @@ impl Operations {
         if put_result.is_err() {
             rdma_source.drain_transfers().await;
         }
-        let put_result = put_result.map_err(|error| {
-            to_s3_error(self.count_and_convert_error(rdma_source.take_rejection(error)))
-        })?;
+        let put_result = put_result
+            .map_err(|error| self.count_and_convert_error(rdma_source.take_rejection(error)))?;
         let counters = self.rdma_token_service.counters();
         counters.puts.fetch_add(1, Ordering::Relaxed);
         let response_headers =
@@ -308,8 +297,8 @@ impl Operations {
             u64,
             TransportSet,
         ),
-    ) -> S3Result<Option<String>> {
-        let owner = extract_requester(request)?.account_name(&self.backend.config());
+    ) -> Result<Option<String>, Rejection> {
+        let owner = extract_requester(&request.extensions)?.account_name(&self.backend.config());
         let window_bytes = self.backend.direct_read_settings().window_bytes;
         match self
             .rdma_token_service
@@ -320,7 +309,7 @@ impl Operations {
             Err(WriteToClientError::Transfer(TransferError::NotSupported(reason))) => {
                 return Ok(Some(reason));
             }
-            Err(error) => return Err(to_s3_error(self.count_and_convert_error(error))),
+            Err(error) => return Err(self.count_and_convert_error(error)),
         }
         let counters = self.rdma_token_service.counters();
         counters.gets.fetch_add(1, Ordering::Relaxed);
@@ -342,11 +331,9 @@ impl Operations {
         request: &S3Request<T>,
         response_headers: &mut HeaderMap,
         decline_reason: String,
-    ) -> S3Result<()> {
+    ) -> Result<(), Rejection> {
         if !request.headers.contains_key(TOKEN) {
-            return Err(to_s3_error(self.count_and_convert_error(
-                TransferError::NotSupported(decline_reason),
-            )));
+            return Err(self.count_and_convert_error(TransferError::NotSupported(decline_reason)));
         }
         self.rdma_token_service
             .counters()
@@ -356,7 +343,7 @@ impl Operations {
         Ok(())
     }
 
-    fn count_and_convert_error(&self, error: impl Into<errors::Rejection>) -> errors::Rejection {
+    fn count_and_convert_error(&self, error: impl Into<Rejection>) -> Rejection {
         let error = error.into();
         count_rdma_error(self.rdma_token_service.counters(), &error);
         error
@@ -366,12 +353,12 @@ impl Operations {
 /// Checks that the request's `x-amz-content-sha256` is `UNSIGNED-PAYLOAD`, absent, or the hash of
 /// an empty body. Any other hash would wrongly suggest that the signature protects the data sent
 /// over RDMA.
-fn check_empty_payload<T>(request: &S3Request<T>) -> S3Result<()> {
+fn check_empty_payload<T>(request: &S3Request<T>) -> Result<(), Rejection> {
     let Some(raw_body) = request.extensions.get::<RawBody>() else {
-        return Err(to_s3_error(errors::rejection(
+        return Err(errors::rejection(
             S3ErrorCode::InvalidURI,
             "Couldn't parse the specified URI.",
-        )));
+        ));
     };
     let payload_info = raw_body.payload_info();
     let is_empty_or_unsigned = payload_info
@@ -380,10 +367,7 @@ fn check_empty_payload<T>(request: &S3Request<T>) -> S3Result<()> {
     if payload_info.framing != Framing::Plain || !is_empty_or_unsigned {
         let message = "A request with x-amz-rdma-token must not have a body: send Content-Length: 0 and \
              x-amz-content-sha256: UNSIGNED-PAYLOAD.";
-        return Err(to_s3_error(errors::rejection(
-            S3ErrorCode::InvalidRequest,
-            message,
-        )));
+        return Err(errors::invalid_request(message));
     }
     Ok(())
 }

@@ -16,7 +16,7 @@ use super::rdma_body::{count_rdma_error, record_transfer};
 use super::translate;
 use crate::body::buffered::verify_digests;
 use crate::body::expected::ExpectedDigests;
-use crate::errors::{self, Rejection, to_s3_error};
+use crate::errors::{self, Rejection, invalid_argument, to_s3_error};
 use crate::query::{Query, percent_decode};
 use crate::request::auth::parse_bucket_name;
 use hyper::header::{CONTENT_LENGTH, HeaderName, HeaderValue, TRANSFER_ENCODING};
@@ -160,8 +160,7 @@ impl RdmaControlRoute {
         }
         let content_length = headers.header(CONTENT_LENGTH.as_str()).unwrap_or("0");
         if content_length != "0" || request.headers.contains_key(TRANSFER_ENCODING) {
-            return Err(errors::rejection(
-                S3ErrorCode::InvalidRequest,
+            return Err(errors::invalid_request(
                 "An RDMA control request must not have a body.",
             ));
         }
@@ -444,8 +443,6 @@ struct TransferObject {
 
 impl TransferObject {
     fn from_prepare(prepare_request: &PrepareRequest) -> Result<Self, Rejection> {
-        let invalid_argument =
-            |message: &'static str| errors::rejection(S3ErrorCode::InvalidArgument, message);
         let malformed_target_error =
             || invalid_argument("x-amz-rdma-target must be /BUCKET/KEY, percent-encoded.");
         let (path, query) = prepare_request
@@ -547,9 +544,7 @@ fn control_error_to_rejection(error: ControlError) -> Rejection {
             .with_header(REPLY, "501"),
         ControlError::NotReliable => TransferError::NotSupported(message).into(),
         ControlError::Token(_) => TransferError::InvalidDescriptor(message).into(),
-        ControlError::Missing(_) | ControlError::Malformed(..) => {
-            errors::rejection(S3ErrorCode::InvalidArgument, message)
-        }
+        ControlError::Missing(_) | ControlError::Malformed(..) => invalid_argument(message),
     }
 }
 

@@ -5,7 +5,7 @@ use super::operations::{Operations, extract_access_request, header};
 use super::rdma_body::{BodyTransport, requested_body_transport};
 use super::translate;
 use crate::body::expected::to_header_value;
-use crate::errors::{self, to_s3_error};
+use crate::errors::{self, ErrorResponse, HandlerResult, Rejection};
 use crate::query::Query;
 use crate::request::normalize::canonical_headers;
 use crate::response::headers::{ObjectHeaderInputs, PartialContent, transport_headers};
@@ -16,7 +16,7 @@ use hyper::{HeaderMap, Uri};
 use s3s::dto::{
     GetObjectInput, GetObjectOutput, HeadObjectInput, HeadObjectOutput, Range, StreamingBlob,
 };
-use s3s::{Body, S3Error, S3ErrorCode, S3Request, S3Response, S3Result};
+use s3s::{Body, S3Error, S3ErrorCode, S3Request, S3Response};
 use std::time::Duration;
 use tenfour_kms::CustomerKey;
 use tenfour_ops::conditions::ReadConditions;
@@ -25,8 +25,8 @@ use tenfour_ops::reading::{ObjectMetadata, ReadOutcome, ReadRequest};
 use tenfour_ops::requester::{AccessRequest, Requester};
 use tenfour_ops::transfer::{BodyStream, OpenObject, ReadError, ReadRange};
 use tenfour_ops::{append, checksum, reading};
-use tenfour_types::ObjectKey;
 use tenfour_types::append::{WAIT_HEADER, WAIT_MS_MAX};
+use tenfour_types::{Attributes, ObjectKey};
 
 /// Pairs of a response header and the query parameter that overrides it.
 const OVERRIDABLE_HEADERS: [(&str, &str); 6] = [
@@ -42,14 +42,12 @@ fn build_read_request<T>(
     request: &S3Request<T>,
     range_header: Option<Range>,
     part_number: Option<i32>,
-    version_id: Option<&String>,
+    version_id: Option<&str>,
     conditions: ReadConditions,
     customer_key: Option<CustomerKey>,
-) -> S3Result<ReadRequest> {
-    let version =
-        translate::parse_version_id(version_id.map(String::as_str)).map_err(to_s3_error)?;
-    let requested_range =
-        translate::parse_read_range(range_header, part_number).map_err(to_s3_error)?;
+) -> Result<ReadRequest, Rejection> {
+    let version = translate::parse_version_id(version_id)?;
+    let requested_range = translate::parse_read_range(range_header, part_number)?;
     let if_range = range_header
         .and_then(|_| header(request, "if-range"))
         .map(translate::parse_if_range);
@@ -64,10 +62,10 @@ fn build_read_request<T>(
 }
 
 /// Returns the opened object, or a 304 Not Modified error.
-fn object_or_not_modified(outcome: ReadOutcome) -> S3Result<(ReadRange, OpenObject)> {
+fn object_or_not_modified(outcome: ReadOutcome) -> Result<(ReadRange, OpenObject), ErrorResponse> {
     match outcome {
         ReadOutcome::Open(requested_range, object) => Ok((requested_range, object)),
-        ReadOutcome::NotModified(metadata) => Err(not_modified_error(&metadata)),
+        ReadOutcome::NotModified(metadata) => Err(ErrorResponse(not_modified_error(&metadata))),
     }
 }
 
@@ -79,7 +77,7 @@ impl Operations {
         access_request: &AccessRequest,
         key: &ObjectKey,
         read_request: &ReadRequest,
-    ) -> S3Result<()> {
+    ) -> Result<(), Rejection> {
         let Some(value) = headers.get(WAIT_HEADER) else {
             return Ok(());
         };
@@ -91,40 +89,35 @@ impl Operations {
                 "{WAIT_HEADER} must be between 0 and {WAIT_MS_MAX}. It requires a Range header with a \
                  start offset, and no version id."
             );
-            return Err(to_s3_error(errors::rejection(
-                S3ErrorCode::InvalidArgument,
-                message,
-            )));
+            return Err(errors::invalid_argument(message));
         };
         let timeout = Duration::from_millis(wait_ms);
         let wait = append::wait_for_growth(&*self.backend, access_request, key, offset, timeout);
-        Box::pin(wait).await.map_err(to_s3_error)
+        Ok(Box::pin(wait).await?)
     }
 
     pub(super) async fn on_get_object(
         &self,
         request: S3Request<GetObjectInput>,
-    ) -> S3Result<S3Response<GetObjectOutput>> {
+    ) -> HandlerResult<GetObjectOutput, ErrorResponse> {
         let access_request = extract_access_request(&request, &request.input.bucket)?;
         let response_header_overrides =
             parse_header_overrides(&request.uri, access_request.requester())?;
         let input = &request.input;
-        let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
+        let key = translate::parse_key(&input.key)?;
         let conditions = translate::parse_read_conditions(
             input.if_match.as_ref(),
             input.if_none_match.as_ref(),
             input.if_modified_since.clone(),
             input.if_unmodified_since.clone(),
         );
-        let customer_key = self.parse_object_customer_key(&request)?;
-        let requested_version_id = input.version_id.as_ref();
         let read_request = build_read_request(
             &request,
             input.range,
             input.part_number,
-            requested_version_id,
+            input.version_id.as_deref(),
             conditions,
-            customer_key,
+            self.parse_object_customer_key(&request)?,
         )?;
         let requested_transport = requested_body_transport(canonical_headers(&request))?;
         self.wait_if_requested(&request.headers, &access_request, &key, &read_request)
@@ -132,8 +125,7 @@ impl Operations {
         let (requested_range, object) = object_or_not_modified(
             read_request
                 .get(&*self.backend, &access_request, &key)
-                .await
-                .map_err(to_s3_error)?,
+                .await?,
         )?;
         let OpenObject {
             manifest,
@@ -154,21 +146,15 @@ impl Operations {
             header_overrides: &response_header_overrides,
             customer_key: read_request.customer_key.as_ref(),
         };
-        let mut headers = header_inputs.build_headers();
-        if header_inputs.include_checksums && matches!(requested_range, ReadRange::Part(_)) {
-            headers.extend(
-                self.part_checksum_headers(&access_request, &key, &header_inputs)
-                    .await?,
-            );
-        }
-        let lifecycle_object =
-            LifecycleObject::new(&input.key, manifest.size, &attributes, manifest.modified_ms);
-        self.add_expiration_header(
-            &mut headers,
-            &access_request,
-            read_request.version,
-            &lifecycle_object,
-        );
+        let mut headers = self
+            .object_headers(
+                &access_request,
+                &key,
+                &read_request,
+                &attributes,
+                &header_inputs,
+            )
+            .await?;
         headers.extend(transport_headers(transports));
         // The s3s crate responds with 206 only if the output's `content_range` is set, so copy the
         // header into that field.
@@ -217,27 +203,25 @@ impl Operations {
     pub(super) async fn on_head_object(
         &self,
         request: S3Request<HeadObjectInput>,
-    ) -> S3Result<S3Response<HeadObjectOutput>> {
+    ) -> HandlerResult<HeadObjectOutput, ErrorResponse> {
         let access_request = extract_access_request(&request, &request.input.bucket)?;
         let response_header_overrides =
             parse_header_overrides(&request.uri, access_request.requester())?;
         let input = &request.input;
-        let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
+        let key = translate::parse_key(&input.key)?;
         let conditions = translate::parse_read_conditions(
             input.if_match.as_ref(),
             input.if_none_match.as_ref(),
             input.if_modified_since.clone(),
             input.if_unmodified_since.clone(),
         );
-        let customer_key = self.parse_object_customer_key(&request)?;
-        let requested_version_id = input.version_id.as_ref();
         let read_request = build_read_request(
             &request,
             input.range,
             input.part_number,
-            requested_version_id,
+            input.version_id.as_deref(),
             conditions,
-            customer_key,
+            self.parse_object_customer_key(&request)?,
         )?;
         let read_request = ReadRequest {
             wants_checksums: input.checksum_mode.is_some(),
@@ -248,8 +232,7 @@ impl Operations {
         let (requested_range, object) = object_or_not_modified(
             read_request
                 .head(&*self.backend, &access_request, &key)
-                .await
-                .map_err(to_s3_error)?,
+                .await?,
         )?;
         let OpenObject {
             manifest,
@@ -267,7 +250,7 @@ impl Operations {
                 let size = manifest.size;
                 requested_range
                     .to_byte_range(size)
-                    .ok_or_else(|| to_s3_error(ReadError::InvalidRange { size }))?
+                    .ok_or(ReadError::InvalidRange { size })?
             }
         };
         let range = range_for_content_range(requested_range, resolved_range, manifest.size);
@@ -281,27 +264,60 @@ impl Operations {
             header_overrides: &response_header_overrides,
             customer_key: read_request.customer_key.as_ref(),
         };
-        let is_partial = range.is_some();
-        let mut headers = header_inputs.build_headers();
-        if header_inputs.include_checksums && matches!(requested_range, ReadRange::Part(_)) {
-            headers.extend(
-                self.part_checksum_headers(&access_request, &key, &header_inputs)
-                    .await?,
-            );
-        }
-        let lifecycle_object =
-            LifecycleObject::new(&input.key, manifest.size, &attributes, manifest.modified_ms);
-        self.add_expiration_header(
-            &mut headers,
-            &access_request,
-            read_request.version,
-            &lifecycle_object,
-        );
+        let headers = self
+            .object_headers(
+                &access_request,
+                &key,
+                &read_request,
+                &attributes,
+                &header_inputs,
+            )
+            .await?;
         let mut response = S3Response::with_headers(HeadObjectOutput::default(), headers);
-        if is_partial {
+        if range.is_some() {
             response.extensions.insert(PartialContent);
         }
         Ok(response)
+    }
+
+    /// `attributes` includes those that the requester may not see, since lifecycle rules match them.
+    async fn object_headers(
+        &self,
+        access_request: &AccessRequest,
+        key: &ObjectKey,
+        read_request: &ReadRequest,
+        attributes: &Attributes,
+        inputs: &ObjectHeaderInputs<'_>,
+    ) -> Result<HeaderMap, Rejection> {
+        let mut headers = inputs.build_headers();
+        if inputs.include_checksums && matches!(read_request.range, ReadRange::Part(_)) {
+            headers.extend(
+                self.part_checksum_headers(access_request, key, inputs)
+                    .await?,
+            );
+        }
+        let manifest = inputs.manifest;
+        let object = LifecycleObject::new(
+            key.as_str(),
+            manifest.size,
+            attributes,
+            manifest.modified_ms,
+        );
+        self.add_expiration_header(&mut headers, access_request, read_request.version, &object);
+        Ok(headers)
+    }
+
+    /// Looks up an object version without reading its data.
+    pub(super) async fn head_version(
+        &self,
+        access_request: &AccessRequest,
+        key: &str,
+        version_id: Option<&str>,
+    ) -> Result<OpenObject, Rejection> {
+        let key = translate::parse_key(key)?;
+        let version = translate::parse_version_id(version_id)?;
+        let backend = &*self.backend;
+        Ok(reading::open(backend, access_request, &key, version, ReadRange::Head).await?)
     }
 
     /// Returns the checksum headers for a read by `partNumber`. The manifest in `header_inputs`
@@ -314,7 +330,7 @@ impl Operations {
         access_request: &AccessRequest,
         key: &ObjectKey,
         header_inputs: &ObjectHeaderInputs<'_>,
-    ) -> S3Result<HeaderMap> {
+    ) -> Result<HeaderMap, Rejection> {
         let ObjectHeaderInputs {
             manifest,
             attributes,
@@ -341,8 +357,7 @@ impl Operations {
             1,
         )
         .await;
-        let checksums = parts_result
-            .map_err(to_s3_error)?
+        let checksums = parts_result?
             .parts
             .into_iter()
             .flat_map(|part| part.checksums);
@@ -405,7 +420,7 @@ fn range_for_content_range(
 fn parse_header_overrides(
     uri: &Uri,
     requester: &Requester,
-) -> S3Result<Vec<(&'static str, String)>> {
+) -> Result<Vec<(&'static str, String)>, Rejection> {
     let query = Query::parse(uri.query());
     let query_value = |parameter_name: &str| {
         query
@@ -420,18 +435,17 @@ fn parse_header_overrides(
     if requester.is_anonymous() && !response_header_overrides.is_empty() {
         let message =
             "Request specific response headers cannot be used for anonymous GET requests.";
-        return Err(to_s3_error(errors::rejection(
-            S3ErrorCode::InvalidRequest,
-            message,
-        )));
+        return Err(errors::invalid_request(message));
     }
     Ok(response_header_overrides)
 }
 
 /// Returns the body as a stream. The first chunk is read in advance, so that an unreadable object
 /// fails with an HTTP error status instead of a truncated response.
-async fn prefetch_and_stream_body(mut body: Box<dyn BodyStream>) -> S3Result<StreamingBlob> {
-    let first_chunk = body.next().await.transpose().map_err(to_s3_error)?;
+async fn prefetch_and_stream_body(
+    mut body: Box<dyn BodyStream>,
+) -> Result<StreamingBlob, Rejection> {
+    let first_chunk = body.next().await.transpose()?;
     Ok(stream_body(first_chunk, body))
 }
 

@@ -3,14 +3,16 @@
 
 use super::operations::{Operations, extract_access_request};
 use super::settings::{malformed_xml, parse_document, serialize_document};
-use crate::errors::{Rejection, custom_rejection, to_s3_error};
+use crate::errors::{
+    HandlerResult, Rejection, custom_rejection, invalid_argument, invalid_request,
+};
 use hyper::http::Extensions;
 use s3s::dto::{
     self, DeleteBucketReplicationInput, DeleteBucketReplicationOutput, GetBucketReplicationInput,
     GetBucketReplicationOutput, PutBucketReplicationInput, PutBucketReplicationOutput,
     ReplicationConfiguration, ReplicationRule,
 };
-use s3s::{S3Request, S3Response, S3Result};
+use s3s::{S3Request, S3Response};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use tenfour_metadata_client::api::index::replication::RuleFilter;
@@ -38,17 +40,14 @@ impl Operations {
         extensions: &Extensions,
         access_request: &AccessRequest,
         key: &str,
-    ) -> S3Result<Option<ReplicaIdentity>> {
+    ) -> Result<Option<ReplicaIdentity>, Rejection> {
         let replica_identity = extensions.get::<ReplicaIdentity>().cloned();
         if let Some(replica_identity) = &replica_identity {
-            ReplicaIdentity::check_bucket_accepts_replicas(&*self.backend, access_request)
-                .await
-                .map_err(to_s3_error)?;
-            let key = super::translate::parse_key(key).map_err(to_s3_error)?;
+            ReplicaIdentity::check_bucket_accepts_replicas(&*self.backend, access_request).await?;
+            let key = super::translate::parse_key(key)?;
             replica_identity
                 .check_destroys_no_version(&*self.backend, access_request, &key)
-                .await
-                .map_err(to_s3_error)?;
+                .await?;
         }
         Ok(replica_identity)
     }
@@ -56,34 +55,25 @@ impl Operations {
     pub(super) async fn on_get_bucket_replication(
         &self,
         request: S3Request<GetBucketReplicationInput>,
-    ) -> S3Result<S3Response<GetBucketReplicationOutput>> {
+    ) -> HandlerResult<GetBucketReplicationOutput> {
         let access_request = extract_access_request(&request, &request.input.bucket)?;
-        let settings = buckets::authorized_settings(&*self.backend, &access_request)
-            .await
-            .map_err(to_s3_error)?;
+        let settings = buckets::authorized_settings(&*self.backend, &access_request).await?;
         let replication_config = ReplicationConfig::from_settings(&settings).ok_or_else(|| {
             let message = "The replication configuration was not found";
-            to_s3_error(custom_rejection(
-                "ReplicationConfigurationNotFoundError",
-                404,
-                message,
-            ))
+            custom_rejection("ReplicationConfigurationNotFoundError", 404, message)
         })?;
         Ok(S3Response::new(GetBucketReplicationOutput {
-            replication_configuration: Some(
-                parse_document(&replication_config.xml).map_err(to_s3_error)?,
-            ),
+            replication_configuration: Some(parse_document(&replication_config.xml)?),
         }))
     }
 
     pub(super) async fn on_put_bucket_replication(
         &self,
         request: S3Request<PutBucketReplicationInput>,
-    ) -> S3Result<S3Response<PutBucketReplicationOutput>> {
+    ) -> HandlerResult<PutBucketReplicationOutput> {
         let access_request = extract_access_request(&request, &request.input.bucket)?;
         self.set_replication(&access_request, request.input.replication_configuration)
-            .await
-            .map_err(to_s3_error)?;
+            .await?;
         Ok(S3Response::new(PutBucketReplicationOutput::default()))
     }
 
@@ -154,19 +144,11 @@ impl Operations {
     pub(super) async fn on_delete_bucket_replication(
         &self,
         request: S3Request<DeleteBucketReplicationInput>,
-    ) -> S3Result<S3Response<DeleteBucketReplicationOutput>> {
+    ) -> HandlerResult<DeleteBucketReplicationOutput> {
         let access_request = extract_access_request(&request, &request.input.bucket)?;
         self.remove_setting(&access_request, DOCUMENT_NAME).await?;
         Ok(S3Response::new(DeleteBucketReplicationOutput::default()))
     }
-}
-
-fn invalid_request(message: impl Into<String>) -> Rejection {
-    Rejection::new("InvalidRequest", message.into())
-}
-
-fn invalid_argument(message: impl Into<String>) -> Rejection {
-    Rejection::new("InvalidArgument", message.into())
 }
 
 /// Validates a configuration, and assigns an id to each rule that has none. Returns the destination

@@ -4,7 +4,7 @@
 use super::operations::{Operations, extract_access_request};
 use super::translate;
 use crate::body::expected::checksum_headers;
-use crate::errors::{self, Rejection, custom_rejection, to_s3_error};
+use crate::errors::{self, HandlerResult, Rejection, custom_rejection};
 use hyper::HeaderMap;
 use s3s::dto::{
     self, GetObjectLegalHoldInput, GetObjectLegalHoldOutput, GetObjectLockConfigurationInput,
@@ -14,12 +14,10 @@ use s3s::dto::{
     PutObjectLegalHoldOutput, PutObjectLockConfigurationInput, PutObjectLockConfigurationOutput,
     PutObjectRetentionInput, PutObjectRetentionOutput,
 };
-use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
+use s3s::{S3ErrorCode, S3Request, S3Response};
 use tenfour_metadata_client::api::cluster::{BucketChange, DefaultRetention, ObjectLock};
 use tenfour_metadata_client::api::index::AttributeChange;
-use tenfour_ops::reading::open;
 use tenfour_ops::requester::AccessRequest;
-use tenfour_ops::transfer::ReadRange;
 use tenfour_ops::{amend, attributes, buckets, condition_keys, dates, retention};
 use tenfour_types::{Attributes, Retention, RetentionMode};
 
@@ -31,18 +29,12 @@ impl Operations {
     pub(super) async fn on_get_object_lock_configuration(
         &self,
         request: S3Request<GetObjectLockConfigurationInput>,
-    ) -> S3Result<S3Response<GetObjectLockConfigurationOutput>> {
+    ) -> HandlerResult<GetObjectLockConfigurationOutput> {
         let access_request = extract_access_request(&request, &request.input.bucket)?;
-        let settings = buckets::authorized_settings(&*self.backend, &access_request)
-            .await
-            .map_err(to_s3_error)?;
+        let settings = buckets::authorized_settings(&*self.backend, &access_request).await?;
         let object_lock = settings.object_lock.ok_or_else(|| {
             let message = "Object Lock configuration does not exist for this bucket";
-            to_s3_error(custom_rejection(
-                "ObjectLockConfigurationNotFoundError",
-                404,
-                message,
-            ))
+            custom_rejection("ObjectLockConfigurationNotFoundError", 404, message)
         })?;
         let object_lock_configuration = Some(ObjectLockConfiguration {
             object_lock_enabled: Some(ObjectLockEnabled::from_static(ObjectLockEnabled::ENABLED)),
@@ -56,25 +48,23 @@ impl Operations {
     pub(super) async fn on_put_object_lock_configuration(
         &self,
         request: S3Request<PutObjectLockConfigurationInput>,
-    ) -> S3Result<S3Response<PutObjectLockConfigurationOutput>> {
+    ) -> HandlerResult<PutObjectLockConfigurationOutput> {
         let access_request = extract_access_request(&request, &request.input.bucket)?;
         let object_lock =
-            parse_object_lock(request.input.object_lock_configuration.unwrap_or_default())
-                .map_err(to_s3_error)?;
+            parse_object_lock(request.input.object_lock_configuration.unwrap_or_default())?;
         buckets::change_settings(
             &*self.backend,
             &access_request,
             BucketChange::ObjectLock(object_lock),
         )
-        .await
-        .map_err(to_s3_error)?;
+        .await?;
         Ok(S3Response::new(PutObjectLockConfigurationOutput::default()))
     }
 
     pub(super) async fn on_get_object_retention(
         &self,
         request: S3Request<GetObjectRetentionInput>,
-    ) -> S3Result<S3Response<GetObjectRetentionOutput>> {
+    ) -> HandlerResult<GetObjectRetentionOutput> {
         let access_request = extract_access_request(&request, &request.input.bucket)?;
         let key = &request.input.key;
         let raw_version_id = request.input.version_id.as_deref();
@@ -82,7 +72,7 @@ impl Operations {
             .load_lock_attributes(&access_request, key, raw_version_id)
             .await?
             .retention
-            .ok_or_else(|| to_s3_error(no_lock_configuration_error()))?;
+            .ok_or_else(no_lock_configuration_error)?;
         let retention_dto = ObjectLockRetention {
             mode: Some(mode_to_dto(retention.mode)),
             retain_until_date: Some(dates::datetime_from_ms(retention.until_ms).into()),
@@ -95,7 +85,7 @@ impl Operations {
     pub(super) async fn on_put_object_retention(
         &self,
         request: S3Request<PutObjectRetentionInput>,
-    ) -> S3Result<S3Response<PutObjectRetentionOutput>> {
+    ) -> HandlerResult<PutObjectRetentionOutput> {
         let access = extract_access_request(&request, &request.input.bucket)?;
         let input = request.input;
         let retention_result = parse_retention(input.retention.unwrap_or_default());
@@ -111,14 +101,11 @@ impl Operations {
             }
             _ => access,
         };
-        retention::require_object_lock(&*self.backend, &access_request)
-            .await
-            .map_err(to_s3_error)?;
-        let new_retention = retention_result.map_err(to_s3_error)?;
+        retention::require_object_lock(&*self.backend, &access_request).await?;
+        let new_retention = retention_result?;
         let bypass_governance = input.bypass_governance_retention == Some(true);
-        let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
-        let version =
-            translate::parse_version_id(input.version_id.as_deref()).map_err(to_s3_error)?;
+        let key = translate::parse_key(&input.key)?;
+        let version = translate::parse_version_id(input.version_id.as_deref())?;
         retention::set_retention(
             &*self.backend,
             &access_request,
@@ -127,15 +114,14 @@ impl Operations {
             new_retention,
             bypass_governance,
         )
-        .await
-        .map_err(to_s3_error)?;
+        .await?;
         Ok(S3Response::new(PutObjectRetentionOutput::default()))
     }
 
     pub(super) async fn on_get_object_legal_hold(
         &self,
         request: S3Request<GetObjectLegalHoldInput>,
-    ) -> S3Result<S3Response<GetObjectLegalHoldOutput>> {
+    ) -> HandlerResult<GetObjectLegalHoldOutput> {
         let access_request = extract_access_request(&request, &request.input.bucket)?;
         let key = &request.input.key;
         let raw_version_id = request.input.version_id.as_deref();
@@ -143,7 +129,7 @@ impl Operations {
             .load_lock_attributes(&access_request, key, raw_version_id)
             .await?;
         if !version_attributes.legal_hold && !version_attributes.hold_was_set {
-            return Err(to_s3_error(no_lock_configuration_error()));
+            return Err(no_lock_configuration_error());
         }
         let status = ObjectLockLegalHoldStatus::from_static(attributes::legal_hold_status(
             version_attributes.legal_hold,
@@ -157,7 +143,7 @@ impl Operations {
     pub(super) async fn on_put_object_legal_hold(
         &self,
         request: S3Request<PutObjectLegalHoldInput>,
-    ) -> S3Result<S3Response<PutObjectLegalHoldOutput>> {
+    ) -> HandlerResult<PutObjectLegalHoldOutput> {
         let access = extract_access_request(&request, &request.input.bucket)?;
         let input = request.input;
         let status = input.legal_hold.and_then(|hold| hold.status);
@@ -165,19 +151,13 @@ impl Operations {
         let access_request = access.with_condition_keys(condition_keys::from_headers(|name| {
             status_text.filter(|_| name == attributes::LEGAL_HOLD_HEADER)
         }));
-        retention::require_object_lock(&*self.backend, &access_request)
-            .await
-            .map_err(to_s3_error)?;
+        retention::require_object_lock(&*self.backend, &access_request).await?;
         let is_hold_on =
             status.and_then(|status| attributes::parse_legal_hold(status.as_str()).ok());
-        let change =
-            AttributeChange::LegalHold(is_hold_on.ok_or_else(|| to_s3_error(malformed_xml()))?);
-        let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
-        let version =
-            translate::parse_version_id(input.version_id.as_deref()).map_err(to_s3_error)?;
-        amend::change_attributes(&*self.backend, &access_request, &key, version, change)
-            .await
-            .map_err(to_s3_error)?;
+        let change = AttributeChange::LegalHold(is_hold_on.ok_or_else(malformed_xml)?);
+        let key = translate::parse_key(&input.key)?;
+        let version = translate::parse_version_id(input.version_id.as_deref())?;
+        amend::change_attributes(&*self.backend, &access_request, &key, version, change).await?;
         Ok(S3Response::new(PutObjectLegalHoldOutput::default()))
     }
 
@@ -187,21 +167,11 @@ impl Operations {
         access_request: &AccessRequest,
         key: &str,
         raw_version_id: Option<&str>,
-    ) -> S3Result<Attributes> {
-        retention::require_object_lock(&*self.backend, access_request)
-            .await
-            .map_err(to_s3_error)?;
-        let key = translate::parse_key(key).map_err(to_s3_error)?;
-        let version = translate::parse_version_id(raw_version_id).map_err(to_s3_error)?;
-        let object = open(
-            &*self.backend,
-            access_request,
-            &key,
-            version,
-            ReadRange::Head,
-        )
-        .await
-        .map_err(to_s3_error)?;
+    ) -> Result<Attributes, Rejection> {
+        retention::require_object_lock(&*self.backend, access_request).await?;
+        let object = self
+            .head_version(access_request, key, raw_version_id)
+            .await?;
         Ok(object.attributes)
     }
 }
@@ -222,7 +192,7 @@ pub(super) fn require_checksum(headers: &HeaderMap) -> Result<(), Rejection> {
     }
     let message = "Content-MD5 OR x-amz-checksum- HTTP header is required for Put Object requests with \
          Object Lock parameters";
-    Err(errors::rejection(S3ErrorCode::InvalidRequest, message))
+    Err(errors::invalid_request(message))
 }
 
 fn no_lock_configuration_error() -> Rejection {

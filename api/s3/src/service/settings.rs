@@ -7,7 +7,7 @@
 //! management tools query every setting.
 
 use super::operations::{Operations, extract_access_request};
-use crate::errors::{self, Rejection, custom_rejection, to_s3_error};
+use crate::errors::{self, HandlerResult, Rejection, custom_rejection};
 use s3s::dto::{
     AccelerateConfiguration, BucketAccelerateStatus, GetBucketAccelerateConfigurationInput,
     GetBucketAccelerateConfigurationOutput, GetBucketRequestPaymentInput,
@@ -16,7 +16,7 @@ use s3s::dto::{
     PutBucketRequestPaymentOutput, RequestPaymentConfiguration,
 };
 use s3s::xml::{Deserialize, Deserializer, Serialize, Serializer};
-use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
+use s3s::{S3ErrorCode, S3Request, S3Response};
 use tenfour_metadata_client::api::cluster::BucketChange;
 use tenfour_ops::buckets;
 use tenfour_ops::requester::AccessRequest;
@@ -59,18 +59,18 @@ impl Operations {
         &self,
         (code, status, message): FixedError,
         _: S3Request<I>,
-    ) -> S3Result<S3Response<O>>
+    ) -> HandlerResult<O>
     where
         I: Send,
     {
-        Err(to_s3_error(custom_rejection(code, status, message)))
+        Err(custom_rejection(code, status, message))
     }
 
     /// Handler that always succeeds with an empty response.
     pub(super) async fn empty_response<I: Send, O: Default>(
         &self,
         _: S3Request<I>,
-    ) -> S3Result<S3Response<O>> {
+    ) -> HandlerResult<O> {
         Ok(S3Response::new(O::default()))
     }
 
@@ -78,10 +78,8 @@ impl Operations {
         &self,
         access_request: &AccessRequest,
         name: &str,
-    ) -> S3Result<Option<String>> {
-        let settings = buckets::authorized_settings(&*self.backend, access_request)
-            .await
-            .map_err(to_s3_error)?;
+    ) -> Result<Option<String>, Rejection> {
+        let settings = buckets::authorized_settings(&*self.backend, access_request).await?;
         Ok(settings.documents.get(name).cloned())
     }
 
@@ -93,17 +91,11 @@ impl Operations {
         &self,
         access_request: &AccessRequest,
         name: &str,
-    ) -> S3Result<bool> {
+    ) -> Result<bool, Rejection> {
         if self.get_setting(access_request, name).await?.is_none() {
             return Ok(false);
         }
-        let change = BucketChange::Document {
-            name: name.to_owned(),
-            text: None,
-        };
-        buckets::change_settings(&*self.backend, access_request, change)
-            .await
-            .map_err(to_s3_error)?;
+        self.set_setting(access_request, name, None).await?;
         Ok(true)
     }
 
@@ -111,29 +103,26 @@ impl Operations {
         &self,
         access_request: &AccessRequest,
         name: &str,
-        text: String,
-    ) -> S3Result<()> {
+        text: Option<String>,
+    ) -> Result<(), Rejection> {
         let change = BucketChange::Document {
             name: name.to_owned(),
-            text: Some(text),
+            text,
         };
-        buckets::change_settings(&*self.backend, access_request, change)
-            .await
-            .map_err(to_s3_error)
+        Ok(buckets::change_settings(&*self.backend, access_request, change).await?)
     }
 
     pub(super) async fn on_get_bucket_accelerate_configuration(
         &self,
         request: S3Request<GetBucketAccelerateConfigurationInput>,
-    ) -> S3Result<S3Response<GetBucketAccelerateConfigurationOutput>> {
+    ) -> HandlerResult<GetBucketAccelerateConfigurationOutput> {
         let access_request = extract_access_request(&request, &request.input.bucket)?;
         let stored_xml = self
             .get_setting(&access_request, ACCELERATE_SETTING)
             .await?;
         let configuration = stored_xml
             .map(|text| parse_document::<AccelerateConfiguration>(&text))
-            .transpose()
-            .map_err(to_s3_error)?;
+            .transpose()?;
         let status = configuration.and_then(|configuration| configuration.status);
         Ok(S3Response::new(GetBucketAccelerateConfigurationOutput {
             status,
@@ -144,7 +133,7 @@ impl Operations {
     pub(super) async fn on_put_bucket_accelerate_configuration(
         &self,
         request: S3Request<PutBucketAccelerateConfigurationInput>,
-    ) -> S3Result<S3Response<PutBucketAccelerateConfigurationOutput>> {
+    ) -> HandlerResult<PutBucketAccelerateConfigurationOutput> {
         let access_request = extract_access_request(&request, &request.input.bucket)?;
         let configuration = request.input.accelerate_configuration;
         match configuration
@@ -155,21 +144,18 @@ impl Operations {
             Some(BucketAccelerateStatus::SUSPENDED) => {}
             Some(BucketAccelerateStatus::ENABLED) => {
                 let message = "Transfer acceleration is not supported.";
-                return Err(to_s3_error(errors::rejection(
-                    S3ErrorCode::NotImplemented,
-                    message,
-                )));
+                return Err(errors::rejection(S3ErrorCode::NotImplemented, message));
             }
             _ => {
-                return Err(to_s3_error(malformed_xml(
+                return Err(malformed_xml(
                     "the acceleration status must be Enabled or Suspended",
-                )));
+                ));
             }
         }
         self.set_setting(
             &access_request,
             ACCELERATE_SETTING,
-            serialize_document(&configuration).map_err(to_s3_error)?,
+            Some(serialize_document(&configuration)?),
         )
         .await?;
         Ok(S3Response::new(
@@ -180,14 +166,10 @@ impl Operations {
     pub(super) async fn on_get_bucket_request_payment(
         &self,
         request: S3Request<GetBucketRequestPaymentInput>,
-    ) -> S3Result<S3Response<GetBucketRequestPaymentOutput>> {
+    ) -> HandlerResult<GetBucketRequestPaymentOutput> {
         let access_request = extract_access_request(&request, &request.input.bucket)?;
         let payer = match self.get_setting(&access_request, PAYMENT_SETTING).await? {
-            Some(text) => {
-                parse_document::<RequestPaymentConfiguration>(&text)
-                    .map_err(to_s3_error)?
-                    .payer
-            }
+            Some(text) => parse_document::<RequestPaymentConfiguration>(&text)?.payer,
             None => Payer::from_static(Payer::BUCKET_OWNER),
         };
         Ok(S3Response::new(GetBucketRequestPaymentOutput {
@@ -199,18 +181,16 @@ impl Operations {
     pub(super) async fn on_put_bucket_request_payment(
         &self,
         request: S3Request<PutBucketRequestPaymentInput>,
-    ) -> S3Result<S3Response<PutBucketRequestPaymentOutput>> {
+    ) -> HandlerResult<PutBucketRequestPaymentOutput> {
         let access_request = extract_access_request(&request, &request.input.bucket)?;
         let configuration = request.input.request_payment_configuration;
         if ![Payer::BUCKET_OWNER, Payer::REQUESTER].contains(&configuration.payer.as_str()) {
-            return Err(to_s3_error(malformed_xml(
-                "the payer must be BucketOwner or Requester",
-            )));
+            return Err(malformed_xml("the payer must be BucketOwner or Requester"));
         }
         self.set_setting(
             &access_request,
             PAYMENT_SETTING,
-            serialize_document(&configuration).map_err(to_s3_error)?,
+            Some(serialize_document(&configuration)?),
         )
         .await?;
         Ok(S3Response::new(PutBucketRequestPaymentOutput::default()))

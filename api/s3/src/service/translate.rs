@@ -1,7 +1,7 @@
 //! Conversions between the types of the s3s crate (the S3 protocol layer) and the gateway's types.
 
 use crate::body::expected::{parse_base64_checksum, to_header_value};
-use crate::errors::{self, Rejection};
+use crate::errors::{self, Rejection, invalid_argument};
 use crate::response::headers::datetime_from_ms;
 use hyper::HeaderMap;
 use hyper::header::{self, HeaderName};
@@ -13,10 +13,6 @@ use tenfour_ops::conditions::{ETagMatch, IfRange, ReadConditions, parse_etag};
 use tenfour_ops::transfer::ReadRange;
 use tenfour_types::{Checksum, ChecksumKind, ETag, ObjectKey, UploadId, VersionRef};
 use time::OffsetDateTime;
-
-fn invalid_argument(message: impl Into<std::borrow::Cow<'static, str>>) -> Rejection {
-    errors::rejection(S3ErrorCode::InvalidArgument, message)
-}
 
 /// Validates an object key.
 pub fn parse_key(key: &str) -> Result<ObjectKey, Rejection> {
@@ -198,8 +194,7 @@ pub fn parse_read_range(
         )),
         (Some(Range::Suffix { length }), None) => Ok(ReadRange::Suffix(length)),
         (None, Some(part_number)) => parse_part_number(part_number).map(ReadRange::Part),
-        (Some(_), Some(_)) => Err(errors::rejection(
-            S3ErrorCode::InvalidRequest,
+        (Some(_), Some(_)) => Err(errors::invalid_request(
             "Cannot specify both Range header and partNumber query parameter",
         )),
     }
@@ -327,7 +322,7 @@ pub fn parse_upload_checksum(
         let message = "The x-amz-checksum-type header can only be used with the x-amz-checksum-algorithm \
              header.";
         return if requested_type.is_some() {
-            Err(errors::rejection(S3ErrorCode::InvalidRequest, message))
+            Err(errors::invalid_request(message))
         } else {
             Ok(None)
         };
@@ -336,7 +331,7 @@ pub fn parse_upload_checksum(
         let message =
             "Checksum algorithm provided is unsupported. Use CRC32, CRC32C, CRC64NVME, SHA1 or \
              SHA256.";
-        errors::rejection(S3ErrorCode::InvalidRequest, message)
+        errors::invalid_request(message)
     })?;
     let is_full_object = match requested_type.map(dto::ChecksumType::as_str) {
         None => kind == ChecksumKind::Crc64Nvme,
@@ -365,7 +360,7 @@ pub fn parse_upload_checksum(
         "The {type_name} checksum type cannot be used with the {} checksum algorithm.",
         checksum::name(kind)
     );
-    Err(errors::rejection(S3ErrorCode::InvalidRequest, message))
+    Err(errors::invalid_request(message))
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use super::translate::{
     parse_upload_checksum, timestamp_to_dto,
 };
 use crate::body::expected::{ExpectedDigests, reject_transient_checksums};
-use crate::errors::{self, to_s3_error};
+use crate::errors::{self, HandlerResult, Rejection, to_s3_error};
 use crate::request::headers::extract_stored_headers;
 use crate::request::normalize::canonical_headers;
 use crate::response::headers;
@@ -20,7 +20,7 @@ use s3s::dto::{
     CreateMultipartUploadOutput, ServerSideEncryption, UploadPartCopyInput, UploadPartCopyOutput,
     UploadPartInput, UploadPartOutput,
 };
-use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
+use s3s::{S3ErrorCode, S3Request, S3Response};
 use std::time::Duration;
 use tenfour_metadata_client::api::UploadView;
 use tenfour_ops::conditions::parse_etag;
@@ -44,21 +44,17 @@ impl Operations {
     pub(super) async fn on_create_multipart_upload(
         &self,
         request: S3Request<CreateMultipartUploadInput>,
-    ) -> S3Result<S3Response<CreateMultipartUploadOutput>> {
+    ) -> HandlerResult<CreateMultipartUploadOutput> {
         let access = extract_access_request(&request, &request.input.bucket)?;
-        let mut object_headers =
-            extract_stored_headers(canonical_headers(&request)).map_err(to_s3_error)?;
-        reject_transient_checksums(&request.headers).map_err(to_s3_error)?;
-        retention::validate_lock_headers(&*self.backend, &access, &object_headers)
-            .await
-            .map_err(to_s3_error)?;
+        let mut object_headers = extract_stored_headers(canonical_headers(&request))?;
+        reject_transient_checksums(&request.headers)?;
+        retention::validate_lock_headers(&*self.backend, &access, &object_headers).await?;
         self.add_acl_to_stored_headers(&access, canonical_headers(&request), &mut object_headers)
             .await?;
         let requested_encryption =
             self.parse_requested_encryption(&request.extensions, canonical_headers(&request))?;
-        let encryption = WriteEncryption::new(&*self.backend, &access, requested_encryption)
-            .await
-            .map_err(to_s3_error)?;
+        let encryption =
+            WriteEncryption::new(&*self.backend, &access, requested_encryption).await?;
         if let Some(replica_identity) = self
             .checked_replica_identity(&request.extensions, &access, &request.input.key)
             .await?
@@ -66,13 +62,12 @@ impl Operations {
             replica_identity.add_to_headers(&mut object_headers);
         }
         let input = request.input;
-        let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
+        let key = translate::parse_key(&input.key)?;
         let checksum_options = parse_upload_checksum(
             input.checksum_algorithm.as_ref(),
             input.checksum_type.as_ref(),
-        )
-        .map_err(to_s3_error)?;
-        let create_result = upload::create(
+        )?;
+        let upload_id = upload::create(
             &*self.backend,
             &access,
             &key,
@@ -80,8 +75,7 @@ impl Operations {
             &encryption,
             checksum_options,
         )
-        .await;
-        let upload_id = create_result.map_err(to_s3_error)?;
+        .await?;
         let (abort_date, abort_rule_id) =
             self.upload_abort_schedule(&access, &key, now_ms()).unzip();
         let output = CreateMultipartUploadOutput {
@@ -104,24 +98,18 @@ impl Operations {
     pub(super) async fn on_upload_part(
         &self,
         request: S3Request<UploadPartInput>,
-    ) -> S3Result<S3Response<UploadPartOutput>> {
+    ) -> HandlerResult<UploadPartOutput> {
         let access = extract_access_request(&request, &request.input.bucket)?;
-        let key = translate::parse_key(&request.input.key).map_err(to_s3_error)?;
-        let upload_id =
-            translate::parse_upload_id(&request.input.upload_id).map_err(to_s3_error)?;
-        let part_number =
-            translate::parse_part_number(request.input.part_number).map_err(to_s3_error)?;
+        let key = translate::parse_key(&request.input.key)?;
+        let upload_id = translate::parse_upload_id(&request.input.upload_id)?;
+        let part_number = translate::parse_part_number(request.input.part_number)?;
         let upload_view = self.find_upload(&access, &key, upload_id).await?;
-        let requested_checksum_kind = ExpectedDigests::from_headers(&request.headers)
-            .map_err(to_s3_error)?
-            .kind();
-        let checksum_kind = upload::part_checksum_kind(&upload_view, requested_checksum_kind)
-            .map_err(to_s3_error)?;
+        let requested_checksum_kind = ExpectedDigests::from_headers(&request.headers)?.kind();
+        let checksum_kind = upload::part_checksum_kind(&upload_view, requested_checksum_kind)?;
         let customer_key = self.parse_object_customer_key(&request)?;
         let encryption =
             WriteEncryption::for_part(&*self.backend, &access, &upload_view.headers, customer_key)
-                .await
-                .map_err(to_s3_error)?;
+                .await?;
         let destination = WriteDestination::Part {
             key,
             upload_id,
@@ -154,29 +142,27 @@ impl Operations {
         access_request: &AccessRequest,
         key: &ObjectKey,
         upload_id: UploadId,
-    ) -> S3Result<UploadView> {
-        let parts_page = upload::list_parts(&*self.backend, access_request, key, upload_id, 0, 1)
-            .await
-            .map_err(to_s3_error)?;
+    ) -> Result<UploadView, Rejection> {
+        let parts_page =
+            upload::list_parts(&*self.backend, access_request, key, upload_id, 0, 1).await?;
         Ok(parts_page.upload)
     }
 
     pub(super) async fn on_upload_part_copy(
         &self,
         request: S3Request<UploadPartCopyInput>,
-    ) -> S3Result<S3Response<UploadPartCopyOutput>> {
+    ) -> HandlerResult<UploadPartCopyOutput> {
         let access = extract_access_request(&request, &request.input.bucket)?;
-        reject_transient_checksums(&request.headers).map_err(to_s3_error)?;
+        reject_transient_checksums(&request.headers)?;
         let input = &request.input;
-        let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
-        let upload_id = translate::parse_upload_id(&input.upload_id).map_err(to_s3_error)?;
-        let part_number = translate::parse_part_number(input.part_number).map_err(to_s3_error)?;
+        let key = translate::parse_key(&input.key)?;
+        let upload_id = translate::parse_upload_id(&input.upload_id)?;
+        let part_number = translate::parse_part_number(input.part_number)?;
         let source_byte_range = input
             .copy_source_range
             .as_deref()
             .map(translate::parse_copy_range)
-            .transpose()
-            .map_err(to_s3_error)?;
+            .transpose()?;
         let source_conditions = translate::parse_read_conditions(
             input.copy_source_if_match.as_ref(),
             input.copy_source_if_none_match.as_ref(),
@@ -194,7 +180,7 @@ impl Operations {
             ..parse_copy_source(&request, &input.copy_source)?
         };
         let upload_view = self.find_upload(&access, &key, upload_id).await?;
-        let checksum_kind = upload::part_checksum_kind(&upload_view, None).map_err(to_s3_error)?;
+        let checksum_kind = upload::part_checksum_kind(&upload_view, None)?;
         let destination_customer_key = self.parse_object_customer_key(&request)?;
         let encryption = WriteEncryption::for_part(
             &*self.backend,
@@ -202,8 +188,7 @@ impl Operations {
             &upload_view.headers,
             destination_customer_key,
         )
-        .await
-        .map_err(to_s3_error)?;
+        .await?;
         let build_copy_target = |source_manifest: &Manifest, _: &Attributes| {
             if source_byte_range.is_some_and(|(_, end)| end > source_manifest.size) {
                 let message = format!(
@@ -221,7 +206,7 @@ impl Operations {
                 checksum_kinds: vec![checksum_kind],
             })
         };
-        let copy_result = self
+        let (put_result, source_version_id) = self
             .copy_limiter
             .copy_with_permit(
                 &*self.backend,
@@ -230,8 +215,7 @@ impl Operations {
                 &encryption,
                 build_copy_target,
             )
-            .await;
-        let (put_result, source_version_id) = copy_result.map_err(to_s3_error)?;
+            .await?;
         let checksums = ChecksumFields::new(&put_result.summary.checksums);
         let copy_part_result = CopyPartResult {
             e_tag: Some(etag_to_dto(put_result.summary.etag)),
@@ -255,12 +239,12 @@ impl Operations {
     pub(super) async fn on_complete_multipart_upload(
         &self,
         request: S3Request<CompleteMultipartUploadInput>,
-    ) -> S3Result<S3Response<CompleteMultipartUploadOutput>> {
+    ) -> HandlerResult<CompleteMultipartUploadOutput> {
         let access = extract_access_request(&request, &request.input.bucket)?;
         let object_url = request_url(&request);
         let input = request.input;
-        let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
-        let upload_id = translate::parse_upload_id(&input.upload_id).map_err(to_s3_error)?;
+        let key = translate::parse_key(&input.key)?;
+        let upload_id = translate::parse_upload_id(&input.upload_id)?;
         let completion_request = parse_completion_request(&input)?;
         let operations = self.clone();
         let mut completion_future = Box::pin(async move {
@@ -271,8 +255,7 @@ impl Operations {
                 upload_id,
                 &completion_request,
             )
-            .await
-            .map_err(to_s3_error)?;
+            .await?;
             if completed_upload.checksum.is_none() {
                 operations
                     .fill_encryption_and_checksum(&access, &key, &mut completed_upload)
@@ -285,7 +268,7 @@ impl Operations {
                 .and_then(|value| value.to_str().ok())
                 .map(str::to_owned);
             let output = completed_upload_to_dto(input.bucket, &input.key, &completed_upload);
-            Ok(CompleteMultipartUploadOutput {
+            Ok::<_, Rejection>(CompleteMultipartUploadOutput {
                 location: Some(object_url),
                 expiration: expiration_value,
                 ..output
@@ -300,7 +283,9 @@ impl Operations {
             Ok(output) => output.map(S3Response::new),
             Err(_) => {
                 let output = CompleteMultipartUploadOutput {
-                    future: Some(completion_future),
+                    future: Some(Box::pin(async move {
+                        completion_future.await.map_err(to_s3_error)
+                    })),
                     ..Default::default()
                 };
                 let mut response = S3Response::new(output);
@@ -349,11 +334,10 @@ impl Operations {
     pub(super) async fn on_abort_multipart_upload(
         &self,
         request: S3Request<AbortMultipartUploadInput>,
-    ) -> S3Result<S3Response<AbortMultipartUploadOutput>> {
+    ) -> HandlerResult<AbortMultipartUploadOutput> {
         let access = extract_access_request(&request, &request.input.bucket)?;
-        let key = translate::parse_key(&request.input.key).map_err(to_s3_error)?;
-        let upload_id =
-            translate::parse_upload_id(&request.input.upload_id).map_err(to_s3_error)?;
+        let key = translate::parse_key(&request.input.key)?;
+        let upload_id = translate::parse_upload_id(&request.input.upload_id)?;
         if let Some(expected_initiated_s) = request
             .input
             .if_match_initiated_time
@@ -361,18 +345,16 @@ impl Operations {
             && self.find_upload(&access, &key, upload_id).await?.created_ms / 1000
                 != expected_initiated_s
         {
-            return Err(to_s3_error(OpError::PreconditionFailed));
+            return Err(OpError::PreconditionFailed.into());
         }
-        upload::abort(&*self.backend, &access, &key, upload_id)
-            .await
-            .map_err(to_s3_error)?;
+        upload::abort(&*self.backend, &access, &key, upload_id).await?;
         Ok(S3Response::new(AbortMultipartUploadOutput::default()))
     }
 }
 
 fn parse_completion_request(
     input: &CompleteMultipartUploadInput,
-) -> S3Result<CompleteUploadRequest> {
+) -> Result<CompleteUploadRequest, Rejection> {
     let listed_parts = input
         .multipart_upload
         .as_ref()
@@ -381,7 +363,7 @@ fn parse_completion_request(
         .into_iter()
         .flatten()
         .map(parse_part)
-        .collect::<S3Result<_>>()?;
+        .collect::<Result<_, Rejection>>()?;
     let object_checksums = ChecksumFields {
         crc32: input.checksum_crc32.clone(),
         crc32c: input.checksum_crc32c.clone(),
@@ -400,24 +382,15 @@ fn parse_completion_request(
         precondition: translate::parse_write_precondition(
             input.if_match.as_ref(),
             input.if_none_match.as_ref(),
-        )
-        .map_err(to_s3_error)?,
-        expected_checksum: object_checksums
-            .parse()
-            .map_err(to_s3_error)?
-            .into_iter()
-            .next(),
+        )?,
+        expected_checksum: object_checksums.parse()?.into_iter().next(),
         is_full_object_checksum,
-        expected_size: expected_size.map_err(|_| {
-            to_s3_error(errors::rejection(
-                S3ErrorCode::InvalidArgument,
-                "x-amz-mp-object-size must not be negative.",
-            ))
-        })?,
+        expected_size: expected_size
+            .map_err(|_| errors::invalid_argument("x-amz-mp-object-size must not be negative."))?,
     })
 }
 
-fn parse_part(part: &CompletedPart) -> S3Result<ListedPart> {
+fn parse_part(part: &CompletedPart) -> Result<ListedPart, Rejection> {
     let checksums = ChecksumFields {
         crc32: part.checksum_crc32.clone(),
         crc32c: part.checksum_crc32c.clone(),
@@ -427,15 +400,15 @@ fn parse_part(part: &CompletedPart) -> S3Result<ListedPart> {
         checksum_type: None,
     };
     let part_number = part.part_number.ok_or_else(|| {
-        to_s3_error(errors::rejection(
+        errors::rejection(
             S3ErrorCode::MalformedXML,
             "Each part must have a PartNumber.",
-        ))
+        )
     })?;
     Ok(ListedPart {
-        number: translate::parse_part_number(part_number).map_err(to_s3_error)?,
+        number: translate::parse_part_number(part_number)?,
         etag: part.e_tag.as_ref().and_then(|tag| parse_etag(tag.value())),
-        checksums: checksums.parse().map_err(to_s3_error)?,
+        checksums: checksums.parse()?,
     })
 }
 

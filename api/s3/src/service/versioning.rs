@@ -3,7 +3,7 @@
 use super::listings::{KeyEncoding, clone_if_non_empty, none_if_empty};
 use super::operations::{Operations, extract_access_request};
 use super::translate::{self, algorithm_to_dto, etag_to_dto, timestamp_to_dto};
-use crate::errors::{self, to_s3_error};
+use crate::errors::{self, HandlerResult};
 use crate::response::xml::VersionOrder;
 use s3s::dto::{
     BucketVersioningStatus, CommonPrefix, DeleteMarkerEntry, GetBucketVersioningInput,
@@ -11,7 +11,7 @@ use s3s::dto::{
     MFADelete, Object, ObjectVersion, ObjectVersionStorageClass, Owner, PutBucketVersioningInput,
     PutBucketVersioningOutput,
 };
-use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
+use s3s::{S3ErrorCode, S3Request, S3Response};
 use tenfour_metadata_client::api::cluster::BucketChange;
 use tenfour_metadata_client::api::index::{VersionEntry, VersionListEntry};
 use tenfour_ops::listing::{self, PageRequest};
@@ -26,11 +26,9 @@ impl Operations {
     pub(super) async fn on_get_bucket_versioning(
         &self,
         request: S3Request<GetBucketVersioningInput>,
-    ) -> S3Result<S3Response<GetBucketVersioningOutput>> {
+    ) -> HandlerResult<GetBucketVersioningOutput> {
         let access = extract_access_request(&request, &request.input.bucket)?;
-        let settings = buckets::authorized_settings(&*self.backend, &access)
-            .await
-            .map_err(to_s3_error)?;
+        let settings = buckets::authorized_settings(&*self.backend, &access).await?;
         let status = match settings.versioning {
             Versioning::Off => None,
             Versioning::Enabled => Some(BucketVersioningStatus::ENABLED),
@@ -53,7 +51,7 @@ impl Operations {
     pub(super) async fn on_put_bucket_versioning(
         &self,
         request: S3Request<PutBucketVersioningInput>,
-    ) -> S3Result<S3Response<PutBucketVersioningOutput>> {
+    ) -> HandlerResult<PutBucketVersioningOutput> {
         let access = extract_access_request(&request, &request.input.bucket)?;
         let configuration = request.input.versioning_configuration;
         if configuration
@@ -61,10 +59,7 @@ impl Operations {
             .is_some_and(|mfa| mfa.as_str() != MFADelete::DISABLED)
         {
             let message = "MFA delete is not supported. Use Object Lock to protect versions.";
-            return Err(to_s3_error(errors::rejection(
-                S3ErrorCode::NotImplemented,
-                message,
-            )));
+            return Err(errors::rejection(S3ErrorCode::NotImplemented, message));
         }
         let versioning = match configuration
             .status
@@ -75,10 +70,10 @@ impl Operations {
             Some(BucketVersioningStatus::SUSPENDED) => Versioning::Suspended,
             _ => {
                 let message = "The versioning status must be Enabled or Suspended.";
-                return Err(to_s3_error(errors::rejection(
+                return Err(errors::rejection(
                     S3ErrorCode::IllegalVersioningConfigurationException,
                     message,
-                )));
+                ));
             }
         };
         if versioning == Versioning::Suspended
@@ -90,32 +85,22 @@ impl Operations {
             let message = "A replication configuration is present on this bucket, so you cannot change \
                  the versioning state. To change the versioning state, first delete the \
                  replication configuration.";
-            return Err(to_s3_error(errors::rejection(
-                S3ErrorCode::InvalidBucketState,
-                message,
-            )));
+            return Err(errors::rejection(S3ErrorCode::InvalidBucketState, message));
         }
         let change = BucketChange::Versioning(versioning);
-        buckets::change_settings(&*self.backend, &access, change)
-            .await
-            .map_err(to_s3_error)?;
+        buckets::change_settings(&*self.backend, &access, change).await?;
         Ok(S3Response::new(PutBucketVersioningOutput::default()))
     }
 
     pub(super) async fn on_list_object_versions(
         &self,
         request: S3Request<ListObjectVersionsInput>,
-    ) -> S3Result<S3Response<ListObjectVersionsOutput>> {
+    ) -> HandlerResult<ListObjectVersionsOutput> {
         let access = extract_access_request(&request, &request.input.bucket)?;
         if request.headers.contains_key(listing::IMPORT_HEADER) {
-            listing::check_import_source(&*self.backend, &access)
-                .await
-                .map_err(to_s3_error)?;
+            listing::check_import_source(&*self.backend, &access).await?;
         }
-        let bucket = access
-            .authorize_with_refresh(&*self.backend)
-            .await
-            .map_err(to_s3_error)?;
+        let bucket = access.authorize_with_refresh(&*self.backend).await?;
         let input = request.input.clone();
         if self.backend.config().bucket_settings(bucket.id).versioning == Versioning::Off {
             let unversioned_response = self.list_unversioned(request).await?;
@@ -126,17 +111,13 @@ impl Operations {
             }
         }
         let key_encoding = KeyEncoding::new(input.encoding_type.as_ref())?;
-        let limit = translate::parse_list_limit(input.max_keys, "max-keys").map_err(to_s3_error)?;
+        let limit = translate::parse_list_limit(input.max_keys, "max-keys")?;
         let version_id_marker = clone_if_non_empty(input.version_id_marker.as_ref());
-        let version_id_marker =
-            translate::parse_version_id(version_id_marker.as_deref()).map_err(to_s3_error)?;
+        let version_id_marker = translate::parse_version_id(version_id_marker.as_deref())?;
         let key_marker = clone_if_non_empty(input.key_marker.as_ref());
         if version_id_marker.is_some() && key_marker.is_none() {
             let message = "A version-id marker cannot be specified without a key marker.";
-            return Err(to_s3_error(errors::rejection(
-                S3ErrorCode::InvalidArgument,
-                message,
-            )));
+            return Err(errors::invalid_argument(message));
         }
         let page_request = PageRequest {
             prefix: input.prefix.clone().unwrap_or_default(),
@@ -145,9 +126,8 @@ impl Operations {
             limit,
         };
         let start_after = key_marker.map(|key| (key, version_id_marker));
-        let page = listing::list_versions(&*self.backend, &access, &page_request, start_after)
-            .await
-            .map_err(to_s3_error)?;
+        let page =
+            listing::list_versions(&*self.backend, &access, &page_request, start_after).await?;
         let owner = self.bucket_owner_dto(&bucket);
 
         let next_page_start = page
@@ -211,7 +191,7 @@ impl Operations {
     async fn list_unversioned(
         &self,
         request: S3Request<ListObjectVersionsInput>,
-    ) -> S3Result<S3Response<ListObjectVersionsOutput>> {
+    ) -> HandlerResult<ListObjectVersionsOutput> {
         let version_id_marker = request.input.version_id_marker.clone();
         let list_request = request.map_input(|input| ListObjectsInput {
             bucket: input.bucket,

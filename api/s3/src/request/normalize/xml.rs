@@ -265,13 +265,10 @@ fn normalize_value(element_name: &str, text: String) -> Result<String, Rejection
         }
         _ => match element_name.strip_prefix("Checksum") {
             Some(algorithm_name) if TransientChecksumKind::parse(algorithm_name).is_some() => {
-                Err(errors::rejection(
-                    S3ErrorCode::InvalidRequest,
-                    format!(
-                        "<{element_name}> cannot be verified: the checksum stored with a part can \
+                Err(errors::invalid_request(format!(
+                    "<{element_name}> cannot be verified: the checksum stored with a part can \
                      only be CRC32, CRC32C, CRC64NVME, SHA1 or SHA256. Omit it from the part list."
-                    ),
-                ))
+                )))
             }
             Some(_) => Ok(trimmed_text.to_owned()),
             None => Ok(text),
