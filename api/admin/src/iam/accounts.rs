@@ -82,7 +82,5 @@ pub(super) fn list_saml_providers(_: &CallContext<'_>) -> Result<Xml, ApiError> 
 }
 
 pub(super) fn list_server_certificates(_: &CallContext<'_>) -> Result<Xml, ApiError> {
-    Ok(Xml::default()
-        .member_list("ServerCertificateMetadataList", [])
-        .text_element("IsTruncated", "false"))
+    Ok(super::users::empty_list("ServerCertificateMetadataList"))
 }

@@ -18,6 +18,7 @@ mod render;
 mod roles;
 mod simulation;
 mod table;
+mod tags;
 mod users;
 mod view;
 

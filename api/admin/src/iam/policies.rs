@@ -7,7 +7,7 @@ use super::view::CallContext;
 use crate::response::{ApiError, Xml};
 use tenfour_access::directory::{Document, Entity, ManagedPolicy, no_such_version_error};
 
-fn requested_policy<'a>(ctx: &CallContext<'a>) -> Result<&'a ManagedPolicy, ApiError> {
+pub(super) fn requested_policy<'a>(ctx: &CallContext<'a>) -> Result<&'a ManagedPolicy, ApiError> {
     Ok(ctx
         .directory
         .managed_policy(ctx.required_parameter("PolicyArn")?)?)
@@ -141,35 +141,6 @@ pub(super) fn delete_version(ctx: &CallContext<'_>) -> ChangeResult {
         )?,
         Xml::default(),
     ))
-}
-
-pub(super) fn tag_policy(ctx: &CallContext<'_>) -> ChangeResult {
-    let tags = ctx.parse_tags()?;
-    let arn = ctx.required_parameter("PolicyArn")?;
-    Ok((
-        ctx.directory
-            .update_policy_tags(arn, |existing_tags| existing_tags.extend(tags))?,
-        Xml::default(),
-    ))
-}
-
-pub(super) fn untag_policy(ctx: &CallContext<'_>) -> ChangeResult {
-    let tag_keys = ctx.call.parameters.get_list("TagKeys");
-    let arn = ctx.required_parameter("PolicyArn")?;
-    let changes = ctx.directory.update_policy_tags(arn, |existing_tags| {
-        existing_tags.retain(|key, _| !tag_keys.contains(&key.as_str()));
-    })?;
-    Ok((changes, Xml::default()))
-}
-
-pub(super) fn list_tags(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let tags = requested_policy(ctx)?.entity.tags.iter();
-    render_page(
-        ctx,
-        "Tags",
-        tags.map(|tag| (tag.0.as_str(), tag)),
-        render::tag,
-    )
 }
 
 /// Lists the users, groups and roles that use a policy.

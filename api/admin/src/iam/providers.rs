@@ -74,7 +74,7 @@ pub(super) fn delete(ctx: &CallContext<'_>) -> ChangeResult {
     ))
 }
 
-fn update_requested_provider(
+pub(super) fn update_requested_provider(
     ctx: &CallContext<'_>,
     modify: impl FnOnce(&mut OidcProvider),
 ) -> ChangeResult {
@@ -104,19 +104,5 @@ pub(super) fn remove_client_id(ctx: &CallContext<'_>) -> ChangeResult {
         provider
             .client_ids
             .retain(|existing_id| existing_id != client_id);
-    })
-}
-
-pub(super) fn tag_provider(ctx: &CallContext<'_>) -> ChangeResult {
-    let tags = ctx.parse_tags()?;
-    update_requested_provider(ctx, |provider| provider.tags.extend(tags))
-}
-
-pub(super) fn untag_provider(ctx: &CallContext<'_>) -> ChangeResult {
-    let tag_keys = ctx.call.parameters.get_list("TagKeys");
-    update_requested_provider(ctx, |provider| {
-        provider
-            .tags
-            .retain(|key, _| !tag_keys.contains(&key.as_str()));
     })
 }

@@ -7,7 +7,7 @@ use super::view::CallContext;
 use crate::response::{ApiError, Xml};
 use tenfour_access::directory::{Document as _, Role, RoleUpdate};
 
-fn requested_role<'a>(ctx: &CallContext<'a>) -> Result<&'a Role, ApiError> {
+pub(super) fn requested_role<'a>(ctx: &CallContext<'a>) -> Result<&'a Role, ApiError> {
     Ok(ctx.directory.role(ctx.required_parameter("RoleName")?)?)
 }
 
@@ -125,36 +125,6 @@ pub(super) fn delete(ctx: &CallContext<'_>) -> ChangeResult {
     ))
 }
 
-pub(super) fn tag_role(ctx: &CallContext<'_>) -> ChangeResult {
-    let tags = ctx.parse_tags()?;
-    Ok((
-        ctx.directory
-            .update_role_tags(ctx.required_parameter("RoleName")?, |existing_tags| {
-                existing_tags.extend(tags);
-            })?,
-        Xml::default(),
-    ))
-}
-
-pub(super) fn untag_role(ctx: &CallContext<'_>) -> ChangeResult {
-    let tag_keys = ctx.call.parameters.get_list("TagKeys");
-    let role_name = ctx.required_parameter("RoleName")?;
-    let changes = ctx.directory.update_role_tags(role_name, |existing_tags| {
-        existing_tags.retain(|key, _| !tag_keys.contains(&key.as_str()));
-    })?;
-    Ok((changes, Xml::default()))
-}
-
-pub(super) fn list_tags(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let tags = requested_role(ctx)?.entity.tags.iter();
-    render_page(
-        ctx,
-        "Tags",
-        tags.map(|tag| (tag.0.as_str(), tag)),
-        render::tag,
-    )
-}
-
 pub(super) fn put_boundary(ctx: &CallContext<'_>) -> ChangeResult {
     let boundary_arn = Some(ctx.required_parameter("PermissionsBoundary")?);
     Ok((
@@ -178,7 +148,5 @@ pub(super) fn list_instance_profiles(ctx: &CallContext<'_>) -> Result<Xml, ApiEr
     if ctx.optional_parameter("RoleName").is_some() {
         requested_role(ctx)?;
     }
-    Ok(Xml::default()
-        .member_list("InstanceProfiles", [])
-        .text_element("IsTruncated", "false"))
+    Ok(super::users::empty_list("InstanceProfiles"))
 }

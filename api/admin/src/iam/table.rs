@@ -5,7 +5,8 @@ use super::view::ResourceKind::{
     self, AccessKeyOwner, All, Group, OidcProvider, Policy, PolicySource, Role, User,
 };
 use super::{
-    accounts, details, groups, keys, permissions, policies, providers, roles, simulation, users,
+    accounts, details, groups, keys, permissions, policies, providers, roles, simulation, tags,
+    users,
 };
 
 /// Each entry holds an operation's name, the kind of resource on which the caller needs permission,
@@ -16,9 +17,9 @@ pub(super) const OPERATIONS: &[(&str, ResourceKind, OperationHandler)] = &[
     ("ListUsers", All, Read(users::list_users)),
     ("UpdateUser", User, Change(users::update)),
     ("DeleteUser", User, Change(users::delete)),
-    ("TagUser", User, Change(users::tag_user)),
-    ("UntagUser", User, Change(users::untag_user)),
-    ("ListUserTags", User, Read(users::list_tags)),
+    ("TagUser", User, Change(tags::tag)),
+    ("UntagUser", User, Change(tags::untag)),
+    ("ListUserTags", User, Read(tags::list)),
     (
         "PutUserPermissionsBoundary",
         User,
@@ -141,9 +142,9 @@ pub(super) const OPERATIONS: &[(&str, ResourceKind, OperationHandler)] = &[
         Change(roles::update_trust_policy),
     ),
     ("DeleteRole", Role, Change(roles::delete)),
-    ("TagRole", Role, Change(roles::tag_role)),
-    ("UntagRole", Role, Change(roles::untag_role)),
-    ("ListRoleTags", Role, Read(roles::list_tags)),
+    ("TagRole", Role, Change(tags::tag)),
+    ("UntagRole", Role, Change(tags::untag)),
+    ("ListRoleTags", Role, Read(tags::list)),
     (
         "PutRolePermissionsBoundary",
         Role,
@@ -185,9 +186,9 @@ pub(super) const OPERATIONS: &[(&str, ResourceKind, OperationHandler)] = &[
         Policy,
         Change(policies::delete_version),
     ),
-    ("TagPolicy", Policy, Change(policies::tag_policy)),
-    ("UntagPolicy", Policy, Change(policies::untag_policy)),
-    ("ListPolicyTags", Policy, Read(policies::list_tags)),
+    ("TagPolicy", Policy, Change(tags::tag)),
+    ("UntagPolicy", Policy, Change(tags::untag)),
+    ("ListPolicyTags", Policy, Read(tags::list)),
     (
         "ListEntitiesForPolicy",
         Policy,
@@ -233,15 +234,11 @@ pub(super) const OPERATIONS: &[(&str, ResourceKind, OperationHandler)] = &[
         OidcProvider,
         Change(providers::remove_client_id),
     ),
-    (
-        "TagOpenIDConnectProvider",
-        OidcProvider,
-        Change(providers::tag_provider),
-    ),
+    ("TagOpenIDConnectProvider", OidcProvider, Change(tags::tag)),
     (
         "UntagOpenIDConnectProvider",
         OidcProvider,
-        Change(providers::untag_provider),
+        Change(tags::untag),
     ),
     (
         "GetAccountAuthorizationDetails",

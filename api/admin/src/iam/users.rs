@@ -94,36 +94,6 @@ pub(super) fn delete(ctx: &CallContext<'_>) -> ChangeResult {
     Ok((changes, Xml::default()))
 }
 
-pub(super) fn tag_user(ctx: &CallContext<'_>) -> ChangeResult {
-    let tags = ctx.parse_tags()?;
-    Ok((
-        ctx.directory
-            .update_user_tags(ctx.required_parameter("UserName")?, |existing_tags| {
-                existing_tags.extend(tags);
-            })?,
-        Xml::default(),
-    ))
-}
-
-pub(super) fn untag_user(ctx: &CallContext<'_>) -> ChangeResult {
-    let tag_keys = ctx.call.parameters.get_list("TagKeys");
-    let user_name = ctx.required_parameter("UserName")?;
-    let changes = ctx.directory.update_user_tags(user_name, |existing_tags| {
-        existing_tags.retain(|key, _| !tag_keys.contains(&key.as_str()));
-    })?;
-    Ok((changes, Xml::default()))
-}
-
-pub(super) fn list_tags(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let tags = requested_user(ctx)?.entity.tags.iter();
-    render_page(
-        ctx,
-        "Tags",
-        tags.map(|tag| (tag.0.as_str(), tag)),
-        render::tag,
-    )
-}
-
 pub(super) fn put_boundary(ctx: &CallContext<'_>) -> ChangeResult {
     let boundary_arn = Some(ctx.required_parameter("PermissionsBoundary")?);
     Ok((
@@ -150,7 +120,7 @@ fn empty_list_for_user(ctx: &CallContext<'_>, element_name: &str) -> Result<Xml,
     Ok(empty_list(element_name))
 }
 
-fn empty_list(element_name: &str) -> Xml {
+pub(super) fn empty_list(element_name: &str) -> Xml {
     Xml::default()
         .member_list(element_name, [])
         .text_element("IsTruncated", "false")
