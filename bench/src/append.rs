@@ -5,6 +5,7 @@
 //! The merge job runs throughout, once a second instead of every ten seconds.
 
 use super::temporary;
+use crate::output::median;
 use anyhow::{Context, Result, bail, ensure};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -12,9 +13,9 @@ use std::time::{Duration, Instant};
 use tenfour_client::native::{
     AppenderOptions, Client, ClientConfig, Endpoint, Frozen, GetOptions, PutOptions, Range,
 };
-use tenfour_daemon::local::addresses::find_free_loopback_addresses;
 use tenfour_daemon::local::cluster::LocalCluster;
 use tenfour_daemon::local::fabric::FabricArguments;
+use tenfour_daemon::local::layout::LocalClusterOptions;
 use tenfour_daemon::table;
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
 use tenfour_report::units::Period;
@@ -82,8 +83,7 @@ fn compare(name: &str, unit: &str, measured: f64, baseline: f64, goal: Goal) -> 
 }
 
 fn median_us(mut times: Vec<Duration>) -> f64 {
-    times.sort();
-    times[times.len() / 2].as_secs_f64() * 1e6
+    median(&mut times).as_secs_f64() * 1e6
 }
 
 /// Returns the record at this index of any object.
@@ -108,8 +108,7 @@ struct AppendBench<'a> {
 pub async fn run(arguments: AppendArguments) -> Result<()> {
     arguments.fabric.validate_and_apply()?;
     let dir = temporary::create_temp_dir(arguments.dir.as_deref())?;
-    let mut options = temporary::cluster_options(&arguments.fabric, "md5")?;
-    options.rdma_address = find_free_loopback_addresses(1, &[options.s3_address])?.pop();
+    let mut options = LocalClusterOptions::temporary(&arguments.fabric, true)?;
     options.lifecycle_day = Period(LIFECYCLE_DAY);
     eprintln!("starting a cluster in {} …", dir.path().display());
     let cluster = LocalCluster::start(&dir.path().join("cluster"), options, false).await?;

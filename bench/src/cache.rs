@@ -12,9 +12,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 use tenfour_client::Pattern;
 use tenfour_client::native::{Client, Precondition, PutOptions};
-use tenfour_daemon::local::addresses::find_free_loopback_addresses;
 use tenfour_daemon::local::cluster::LocalCluster;
 use tenfour_daemon::local::fabric::FabricArguments;
+use tenfour_daemon::local::layout::LocalClusterOptions;
 use tenfour_daemon::table;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::ClusterCommand;
@@ -101,8 +101,7 @@ pub async fn run(arguments: CacheArguments) -> Result<()> {
 
 async fn measure_in_new_cluster(arguments: &CacheArguments, is_cache: bool) -> Result<Measurement> {
     let dir = temporary::create_temp_dir(arguments.dir.as_deref())?;
-    let mut options = temporary::cluster_options(&arguments.fabric, "md5")?;
-    options.rdma_address = find_free_loopback_addresses(1, &[options.s3_address])?.pop();
+    let mut options = LocalClusterOptions::temporary(&arguments.fabric, true)?;
     options.node_count = Some(arguments.nodes.into());
     eprintln!("starting a cluster in {} …", dir.path().display());
     let cluster = LocalCluster::start(&dir.path().join("cluster"), options, false).await?;

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use std::time::Instant;
-use tenfour_client::native::{Client, ClientConfig, GetOptions};
+use tenfour_client::native::{Client, GetOptions};
 use tenfour_daemon::config::limits::DESCRIPTORS_PER_CLIENT;
 use tenfour_daemon::{process, table};
 use tenfour_rdma::Endpoint;
@@ -84,15 +84,8 @@ async fn measure(
         ]
     };
     let memory_before = read_memory_kib();
-    let mut config = ClientConfig::new(
-        &gateway.credentials.access_key,
-        &gateway.credentials.secret_key,
-    );
-    config.endpoints = vec![endpoint.clone()];
-    config.region = gateway.region.clone();
+    let mut config = gateway.native_client_config(endpoint);
     config.pool_bytes = object.len() + POOL_EXTRA_BYTES;
-    // Retries would hide a rejection or a restart of the gateway.
-    config.retry.attempts_max = 1;
     let connect = async |_| {
         let client = Client::connect(config.clone()).await?;
         client.transport().await?;

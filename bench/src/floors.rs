@@ -2,6 +2,7 @@
 //! needs: round trips, disk I/O, copies and hashes. Their costs are lower bounds (floors) for the
 //! cost of a request on this machine.
 
+use crate::output::write_json;
 use anyhow::{Context, Result};
 use rustix::event::{EventfdFlags, eventfd};
 use rustix::fs::{Mode, OFlags};
@@ -99,8 +100,7 @@ pub fn run(arguments: &FloorsArguments) -> Result<()> {
     );
     if let Some(path) = &arguments.json {
         let json_report = serde_json::json!({ "rows": costs });
-        std::fs::write(path, serde_json::to_vec_pretty(&json_report)?)
-            .with_context(|| format!("failed to write {}", path.display()))?;
+        write_json(path, &json_report)?;
     }
     Ok(())
 }

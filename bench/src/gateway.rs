@@ -1,11 +1,13 @@
 //! Selects the S3 server that the `rdma`, `train` and `encryption` benchmarks run against. It is
 //! either the gateway of a local cluster, or the endpoint given on the command line.
 
+use super::S3EndpointArguments;
 use super::processes::MeasuredProcesses;
 use anyhow::{Context, Result, bail};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use tenfour_client::S3;
+use tenfour_client::native::ClientConfig;
 use tenfour_daemon::config::{self, Credentials, GatewayFile};
 use tenfour_daemon::connect::read_local_cluster_section;
 use tenfour_daemon::hosts::resolve_listen_address;
@@ -215,25 +217,25 @@ impl BenchGateway {
 
     /// Creates the bucket if needed, and returns an HTTP client for it.
     pub(super) async fn create_bucket_and_client(&self) -> Result<S3> {
+        let arguments = S3EndpointArguments {
+            endpoint: self.http_endpoint.clone(),
+            ca_bundle: self.ca_bundle.clone(),
+            region: self.region.clone(),
+            bucket: self.bucket_name.clone(),
+            access_key: self.credentials.access_key.clone(),
+            secret_key: self.credentials.secret_key.clone(),
+        };
+        arguments.create_bucket_and_client().await
+    }
+
+    /// Retries are disabled, because they would hide a rejection or a restart of the gateway.
+    pub(super) fn native_client_config(&self, endpoint: &Endpoint) -> ClientConfig {
         let credentials = &self.credentials;
-        let ca_bundle = self.ca_bundle.as_deref();
-        let http_endpoint = &self.http_endpoint;
-        let region = &self.region;
-        let client = S3::with_ca_bundle(
-            http_endpoint,
-            region,
-            &self.bucket_name,
-            &credentials.access_key,
-            &credentials.secret_key,
-            ca_bundle,
-        )?;
-        client.create_bucket().await.with_context(|| {
-            format!(
-                "failed to create bucket {} at {}",
-                self.bucket_name, self.http_endpoint
-            )
-        })?;
-        Ok(client)
+        let mut config = ClientConfig::new(&credentials.access_key, &credentials.secret_key);
+        config.endpoints = vec![endpoint.clone()];
+        config.region = self.region.clone();
+        config.retry.attempts_max = 1;
+        config
     }
 
     pub(super) fn with_bucket(&self, bucket_name: String) -> Self {

@@ -16,6 +16,7 @@ mod hardware;
 mod list;
 mod load;
 mod lone;
+mod output;
 mod processes;
 mod rdma;
 mod repair;
@@ -27,6 +28,7 @@ mod transport;
 mod versions;
 
 use anyhow::{Context, Result};
+use futures::future::LocalBoxFuture;
 use std::path::PathBuf;
 use tenfour_client::S3;
 
@@ -113,7 +115,12 @@ impl BenchCommand {
 }
 
 /// `version` identifies the build in reports.
-pub async fn run(command: BenchCommand, version: &str) -> Result<()> {
+#[inline(never)]
+pub fn run(command: BenchCommand, version: &str) -> LocalBoxFuture<'_, Result<()>> {
+    Box::pin(run_command(command, version))
+}
+
+async fn run_command(command: BenchCommand, version: &str) -> Result<()> {
     match command {
         BenchCommand::Hardware(arguments) => hardware::run(arguments, version).await,
         BenchCommand::Clients(arguments) => clients::run(arguments).await,
@@ -172,16 +179,13 @@ pub struct S3EndpointArguments {
 
 impl S3EndpointArguments {
     async fn create_bucket_and_client(&self) -> Result<S3> {
-        let endpoint = &self.endpoint;
-        let credentials = (&self.access_key, &self.secret_key);
-        let ca_bundle = self.ca_bundle.as_deref();
         let client = S3::with_ca_bundle(
-            endpoint,
+            &self.endpoint,
             &self.region,
             &self.bucket,
-            credentials.0,
-            credentials.1,
-            ca_bundle,
+            &self.access_key,
+            &self.secret_key,
+            self.ca_bundle.as_deref(),
         )?;
         client.create_bucket().await.with_context(|| {
             format!(

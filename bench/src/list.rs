@@ -2,6 +2,7 @@
 //! prefixes grows.
 
 use super::S3EndpointArguments;
+use crate::output::median;
 use anyhow::{Result, bail};
 use indicatif::ProgressBar;
 use std::time::{Duration, Instant};
@@ -145,12 +146,5 @@ async fn measure_listings(
 
 /// Formats the median of `durations` in milliseconds.
 pub(super) fn format_median_ms(durations: &mut [Duration]) -> String {
-    durations.sort_unstable();
-    format!(
-        "{:.2}",
-        durations
-            .get(durations.len() / 2)
-            .map_or(0.0, Duration::as_secs_f64)
-            * 1e3
-    )
+    format!("{:.2}", median(durations).as_secs_f64() * 1e3)
 }

@@ -52,12 +52,6 @@ pub(super) enum RunLength {
     OnePass,
 }
 
-impl From<Duration> for RunLength {
-    fn from(duration: Duration) -> Self {
-        Self::Time(duration)
-    }
-}
-
 /// A client through which a worker sends PUTs and GETs.
 pub(super) trait LoadClient: Send + 'static {
     /// Writes the object's content into the buffer that the next PUT sends. This step is not timed.
@@ -255,10 +249,9 @@ pub(super) async fn run<W: LoadClient>(
     operation: Operation,
     objects: &ObjectSet,
     clients: Vec<W>,
-    run_length: impl Into<RunLength>,
+    run_length: RunLength,
     server_processes: &MeasuredProcesses,
 ) -> Result<(LoadMeasurement, Vec<W>)> {
-    let run_length = run_length.into();
     let all_workers = async {
         let mut measurement = LoadMeasurement::empty()?;
         let mut idle_clients = Vec::with_capacity(clients.len());

@@ -2,9 +2,8 @@
 //! alone in its stripe. Compares full stripes (10 data and 4 parity shards) with shortened stripes,
 //! which have fewer data shards.
 //!
-//! The benchmark starts two temporary clusters of 14 nodes from this binary. A cluster's feature
-//! level determines which storage formats it may use. One cluster is capped at level 3, which
-//! predates shortened stripes, so it writes only full stripes.
+//! The benchmark starts two temporary clusters of 14 nodes from this binary. One cluster is capped
+//! at level 3, which predates shortened stripes, so it writes only full stripes.
 //!
 //! The clusters take turns running short rounds, so that background load affects both equally. A
 //! cluster's CPU time is what its server processes use during its own rounds.
@@ -12,13 +11,14 @@
 use super::cost::OperationCost;
 use super::processes::MeasuredProcesses;
 use super::temporary;
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 use tenfour_client::{Pattern, S3};
 use tenfour_daemon::local::cluster::LocalCluster;
 use tenfour_daemon::local::fabric::FabricArguments;
+use tenfour_daemon::local::layout::LocalClusterOptions;
 use tenfour_daemon::table;
 use tenfour_report::fetch_cluster_status;
 use tenfour_report::space::SpaceUsage;
@@ -83,7 +83,7 @@ pub async fn run(arguments: LoneArguments) -> Result<()> {
         // Cap the feature level for this process. `LocalCluster::start` writes the cap into the new
         // cluster's configuration files.
         max_feature_level.set_process_max();
-        let options = temporary::cluster_options(&arguments.fabric, "md5")?;
+        let options = LocalClusterOptions::temporary(&arguments.fabric, false)?;
         LocalCluster::start(&dir.path().join(name), options, false).await
     };
     eprintln!("starting two clusters in {} …", dir.path().display());
@@ -178,20 +178,7 @@ async fn wait_and_fetch_usage(bench_clusters: &[BenchCluster<'_>]) -> Result<Vec
 
 impl<'a> BenchCluster<'a> {
     async fn new(cluster: &'a LocalCluster) -> Result<Self> {
-        let credentials = cluster.credentials();
-        let endpoints = cluster.s3_endpoints();
-        let endpoint = endpoints
-            .first()
-            .context("the benchmark's cluster has no gateway")?;
-        let region = &cluster.layout.plan.region;
-        let client = S3::new(
-            endpoint,
-            region,
-            "bench",
-            &credentials.access_key,
-            &credentials.secret_key,
-        )?;
-        client.create_bucket().await?;
+        let client = temporary::create_bucket_and_client(cluster).await?;
         let server_processes = MeasuredProcesses::from_cluster(&cluster.layout.cluster_dir)?;
         Ok(Self {
             cluster,

@@ -15,13 +15,16 @@ pub(super) mod model;
 
 use super::processes::cpu_seconds;
 use super::temporary;
+use crate::output::write_json;
 use anyhow::{Context, Result, bail};
 use serde_json::json;
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
-use tenfour_client::{Pattern, S3};
+use tenfour_client::Pattern;
 use tenfour_daemon::config::{self, NodeFile};
 use tenfour_daemon::internal_gateway::start_internal_gateway;
+use tenfour_daemon::local::layout::LocalClusterOptions;
 
 use tenfour_daemon::local::cluster::LocalCluster;
 
@@ -97,7 +100,8 @@ pub async fn run(arguments: RepairArguments) -> Result<()> {
     }
     let dir = temporary::create_temp_dir(arguments.dir.as_deref())?;
     eprintln!("starting a cluster in {} …", dir.path().display());
-    let options = temporary::cluster_options(&arguments.fabric, "fast")?;
+    let mut options = LocalClusterOptions::temporary(&arguments.fabric, false)?;
+    options.etag_algorithm = "fast".to_owned();
     let cluster = LocalCluster::start(dir.path(), options, true).await?;
     let measurement = measure_repair(&arguments, &cluster).await;
     cluster.stop().await;
@@ -134,13 +138,9 @@ async fn measure_repair(
     let final_cpu_seconds = cpu_seconds_by_pid(cluster)?;
     // The node that lost its disk has restarted, so its new pid has no initial reading. All CPU
     // time of the new process counts towards the repair.
-    let cpu_deltas = final_cpu_seconds.iter().map(|(pid, seconds)| {
-        let initial_seconds = initial_cpu_seconds
-            .iter()
-            .find(|(other_pid, _)| other_pid == pid)
-            .map_or(0.0, |(_, seconds)| *seconds);
-        seconds - initial_seconds
-    });
+    let cpu_deltas = final_cpu_seconds
+        .iter()
+        .map(|(pid, seconds)| seconds - initial_cpu_seconds.get(pid).unwrap_or(&0.0));
     let cpu_seconds = cpu_deltas.sum();
     sleep(FINAL_REPORT_DELAY.scaled()).await;
     let status = fetch_cluster_status(cluster.metadata()).await?;
@@ -163,20 +163,7 @@ async fn measure_repair(
 }
 
 async fn store_objects(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<()> {
-    let credentials = cluster.credentials();
-    let endpoints = cluster.s3_endpoints();
-    let endpoint = endpoints
-        .first()
-        .context("the benchmark's cluster has no gateway")?;
-    let region = &cluster.layout.plan.region;
-    let client = S3::new(
-        endpoint,
-        region,
-        "bench",
-        &credentials.access_key,
-        &credentials.secret_key,
-    )?;
-    client.create_bucket().await?;
+    let client = temporary::create_bucket_and_client(cluster).await?;
     let object_count = arguments.data.0 / arguments.object.0;
     let object_bytes = arguments.object.0;
     eprintln!("storing {object_count} objects of {} …", arguments.object);
@@ -244,7 +231,7 @@ async fn bytes_read_by_helpers(cluster: &LocalCluster) -> Result<u64> {
         .saturating_sub(failed_node_bytes))
 }
 
-fn cpu_seconds_by_pid(cluster: &LocalCluster) -> Result<Vec<(u32, f64)>> {
+fn cpu_seconds_by_pid(cluster: &LocalCluster) -> Result<BTreeMap<u32, f64>> {
     cluster
         .pids()
         .into_iter()
@@ -316,8 +303,7 @@ fn print_and_save_results(
             "mb_per_s": rebuilt_mb_per_s, "bytes_read_per_byte": read_amplification, "cpu_seconds_per_gib": cpu_seconds_per_gib, "cpu_seconds": cpu_seconds,
             "repair_seconds": repair_time.as_secs_f64(), "full_width_seconds": time_to_full_redundancy.as_secs_f64(),
         });
-        std::fs::write(path, serde_json::to_vec_pretty(&json_report)?)
-            .with_context(|| format!("failed to write {}", path.display()))?;
+        write_json(path, &json_report)?;
     }
     Ok(())
 }

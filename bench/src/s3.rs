@@ -5,6 +5,7 @@
 use super::S3EndpointArguments;
 use super::load::{LoadMeasurement, ObjectSet, Operation, RunLength, run as run_load};
 use super::processes::{MeasuredProcesses, context_switch_count};
+use crate::output::write_json;
 use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -115,8 +116,8 @@ pub async fn run(arguments: S3Arguments) -> Result<()> {
                 None => (
                     objects,
                     vec![
-                        (Operation::Put, duration.into()),
-                        (Operation::Get, duration.into()),
+                        (Operation::Put, RunLength::Time(duration)),
+                        (Operation::Get, RunLength::Time(duration)),
                     ],
                 ),
                 Some(data_set_size) if let Some(pass_count) = arguments.passes => {
@@ -133,7 +134,7 @@ pub async fn run(arguments: S3Arguments) -> Result<()> {
                     vec![
                         (Operation::Put, RunLength::OnePass),
                         (Operation::Get, RunLength::OnePass),
-                        (Operation::Get, duration.into()),
+                        (Operation::Get, RunLength::Time(duration)),
                     ],
                 ),
             };
@@ -200,8 +201,7 @@ pub async fn run(arguments: S3Arguments) -> Result<()> {
     if let Some(path) = &arguments.json {
         let rows: Vec<Value> = results.iter().map(to_json).collect();
         let json_report = json!({ "endpoint": arguments.endpoint.endpoint, "rows": rows, "peak_mib": processes.peak_rss_mib_by_role() });
-        std::fs::write(path, serde_json::to_vec_pretty(&json_report)?)
-            .with_context(|| format!("failed to write {}", path.display()))?;
+        write_json(path, &json_report)?;
     }
     let failure_count: u64 = results
         .iter()
@@ -383,16 +383,12 @@ fn print_results(results: &[MeasurementResult], processes: &MeasuredProcesses) {
 /// Prints the CPU and wall-clock time of each stage of the gateways' data path, with one row for
 /// each PUT or GET measurement.
 fn print_stages(results: &[MeasurementResult]) {
-    let stage_names: Vec<&str> = results
-        .iter()
-        .flat_map(|result| result.stage_usage.iter().map(|stage| stage.name))
-        .collect();
     let mut distinct_stage_names: Vec<&str> = Vec::new();
-    stage_names.into_iter().for_each(|name| {
-        if !distinct_stage_names.contains(&name) {
-            distinct_stage_names.push(name);
+    for stage in results.iter().flat_map(|result| &result.stage_usage) {
+        if !distinct_stage_names.contains(&stage.name) {
+            distinct_stage_names.push(stage.name);
         }
-    });
+    }
     if distinct_stage_names.is_empty() {
         return;
     }

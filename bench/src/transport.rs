@@ -9,8 +9,8 @@ use super::load::{LoadClient, Operation};
 use anyhow::{Context, Result, bail};
 use bytes::{Bytes, BytesMut};
 use tenfour_client::native::{
-    Buffer, Client, ClientConfig, CompleteOptions, GetItem, GetOptions, Headers, NamedPart,
-    PutItem, PutOptions, Range, WireEncryption, parse_etag,
+    Buffer, Client, CompleteOptions, GetItem, GetOptions, Headers, NamedPart, PutItem, PutOptions,
+    Range, WireEncryption, parse_etag,
 };
 use tenfour_client::{Pattern, S3, next_frame};
 use tenfour_rdma::Endpoint;
@@ -58,16 +58,9 @@ impl Transport {
         (worker_count, buffer_bytes): (usize, usize),
         encryption: WireEncryption,
     ) -> Result<Self> {
-        let mut config = ClientConfig::new(
-            &gateway.credentials.access_key,
-            &gateway.credentials.secret_key,
-        );
-        config.endpoints = vec![endpoint.clone()];
-        config.region = gateway.region.clone();
+        let mut config = gateway.native_client_config(endpoint);
         config.pool_bytes =
             worker_count * buffer_bytes.next_multiple_of(4096).max(4096) + POOL_EXTRA_BYTES;
-        // Disable retries, so that failures are counted.
-        config.retry.attempts_max = 1;
         config.encryption = encryption;
         let client = Client::connect(config).await?;
         let mut name = client.transport().await?;

@@ -4,6 +4,7 @@
 use crate::config::{self, ClusterSection, CommonConfig, LocalClusterPlan};
 use crate::files::PathContext;
 use anyhow::{Context, Result, bail};
+use futures::future::BoxFuture;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -160,8 +161,9 @@ impl fmt::Display for NotBootstrappedError {
 }
 
 /// Connects to the cluster's metadata service.
-pub async fn connect(section: &ClusterSection) -> Result<Metadata> {
-    connect_with_scope(section, ConfigScope::Full).await
+#[inline(never)]
+pub fn connect(section: &ClusterSection) -> BoxFuture<'_, Result<Metadata>> {
+    Box::pin(connect_with_scope(section, ConfigScope::Full))
 }
 
 async fn connect_with_scope(section: &ClusterSection, scope: ConfigScope) -> Result<Metadata> {
@@ -196,8 +198,16 @@ async fn connect_with_scope(section: &ClusterSection, scope: ConfigScope) -> Res
 ///
 /// Errors that an operator must fix, such as a wrong or missing cluster key, are retried with
 /// exponential backoff and logged once a minute.
-pub async fn connect_with_retry(section: &ClusterSection, max_wait: Duration) -> Result<Metadata> {
-    connect_with_scope_and_retry(section, ConfigScope::Full, max_wait).await
+#[inline(never)]
+pub fn connect_with_retry(
+    section: &ClusterSection,
+    max_wait: Duration,
+) -> BoxFuture<'_, Result<Metadata>> {
+    Box::pin(connect_with_scope_and_retry(
+        section,
+        ConfigScope::Full,
+        max_wait,
+    ))
 }
 
 /// Like [`connect_with_retry`], but fetches only the part of the cluster's configuration that

@@ -13,6 +13,7 @@ use crate::metrics::{self, MetricsPage};
 use crate::process::wait_for_shutdown_signal;
 use crate::report::counters;
 use anyhow::{Context, Result};
+use futures::future::LocalBoxFuture;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -56,7 +57,12 @@ struct Exporter {
 }
 
 /// Serves `/metrics` until a shutdown signal arrives.
-pub async fn run(arguments: ExporterArguments) -> Result<()> {
+#[inline(never)]
+pub fn run(arguments: ExporterArguments) -> LocalBoxFuture<'static, Result<()>> {
+    Box::pin(run_until_shutdown(arguments))
+}
+
+async fn run_until_shutdown(arguments: ExporterArguments) -> Result<()> {
     let ExporterArguments {
         cluster,
         listen,
@@ -172,13 +178,16 @@ pub fn gateway_metrics_sockets(cluster_location: &ClusterLocation) -> Result<Vec
 }
 
 /// Scrapes once, without per-bucket metrics, and returns the page in Prometheus text format.
-pub async fn scrape_once(cluster_location: &ClusterLocation) -> Result<String> {
-    let cluster_section = cluster_location.load_cluster_section()?;
-    let exporter = Exporter {
-        cluster_location: cluster_location.clone(),
-        cluster_section,
-        metadata: OnceCell::new(),
-        max_buckets: 0,
-    };
-    Ok(exporter.scrape().await.into_text())
+#[inline(never)]
+pub fn scrape_once(cluster_location: &ClusterLocation) -> LocalBoxFuture<'_, Result<String>> {
+    Box::pin(async move {
+        let cluster_section = cluster_location.load_cluster_section()?;
+        let exporter = Exporter {
+            cluster_location: cluster_location.clone(),
+            cluster_section,
+            metadata: OnceCell::new(),
+            max_buckets: 0,
+        };
+        Ok(exporter.scrape().await.into_text())
+    })
 }

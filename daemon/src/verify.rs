@@ -2,6 +2,7 @@
 //! cluster keeps serving.
 
 use anyhow::Result;
+use futures::future::LocalBoxFuture;
 use tenfour_gateway::Gateway;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::IndexQuery;
@@ -39,22 +40,25 @@ impl WidthSummary {
 }
 
 /// Verifies all stripes.
-pub async fn verify_all_stripes(gateway: &Gateway) -> Result<WidthSummary> {
-    let mut summary = WidthSummary::default();
-    for group_id in gateway.metadata().index_groups() {
-        let mut last_stripe_id = None;
-        let page_query = |after| IndexQuery::Stripes {
-            after,
-            limit: STRIPES_PER_BATCH,
-        };
-        while let Some(rows) =
-            fetch_stripe_page(gateway.metadata(), group_id, page_query(last_stripe_id)).await?
-        {
-            last_stripe_id = rows.last().map(|row| row.id);
-            verify_into_summary(gateway, &rows, &mut summary).await?;
+#[inline(never)]
+pub fn verify_all_stripes(gateway: &Gateway) -> LocalBoxFuture<'_, Result<WidthSummary>> {
+    Box::pin(async move {
+        let mut summary = WidthSummary::default();
+        for group_id in gateway.metadata().index_groups() {
+            let mut last_stripe_id = None;
+            let page_query = |after| IndexQuery::Stripes {
+                after,
+                limit: STRIPES_PER_BATCH,
+            };
+            while let Some(rows) =
+                fetch_stripe_page(gateway.metadata(), group_id, page_query(last_stripe_id)).await?
+            {
+                last_stripe_id = rows.last().map(|row| row.id);
+                verify_into_summary(gateway, &rows, &mut summary).await?;
+            }
         }
-    }
-    Ok(summary)
+        Ok(summary)
+    })
 }
 
 /// Makes the nodes verify every shard of the stripes in `rows`. Stripes that were deleted after

@@ -12,6 +12,7 @@ use super::gateway::{BenchGateway, GatewayArguments};
 use super::load::{self, LoadMeasurement, ObjectSet, Operation};
 use super::processes::MeasuredProcesses;
 use super::transport::{Transport, Worker};
+use crate::output::write_json;
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use cipher::CipherThroughput;
@@ -132,8 +133,7 @@ pub async fn run(arguments: EncryptionArguments) -> Result<()> {
     );
     report.print();
     if let Some(path) = &arguments.json {
-        std::fs::write(path, serde_json::to_vec_pretty(&report)?)
-            .with_context(|| format!("failed to write {}", path.display()))?;
+        write_json(path, &report)?;
     }
     Ok(())
 }
@@ -244,8 +244,9 @@ impl BucketLoad {
         processes: &MeasuredProcesses,
     ) -> Result<LoadMeasurement> {
         let workers = std::mem::take(&mut self.workers);
+        let length = load::RunLength::Time(RUN_DURATION);
         let (measurement, workers) =
-            load::run(operation, &self.objects, workers, RUN_DURATION, processes).await?;
+            load::run(operation, &self.objects, workers, length, processes).await?;
         self.workers = workers;
         match &measurement.first_failure {
             Some(failure) => bail!(

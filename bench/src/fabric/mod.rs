@@ -19,6 +19,7 @@ mod step;
 
 pub use peer::{PeerArguments, run as run_peer};
 
+use crate::output::write_json;
 use anyhow::{Context, Result, bail};
 use measure::Measurement;
 use serde_json::json;
@@ -155,11 +156,7 @@ pub async fn run(arguments: FabricBenchArguments) -> Result<()> {
     print_results(&all_measurements);
     if let Some(path) = &arguments.json {
         let json_rows: Vec<_> = all_measurements.iter().map(measurement_to_json).collect();
-        std::fs::write(
-            path,
-            serde_json::to_vec_pretty(&json!({ "rows": json_rows }))?,
-        )
-        .with_context(|| format!("failed to write {}", path.display()))?;
+        write_json(path, &json!({ "rows": json_rows }))?;
     }
     Ok(())
 }

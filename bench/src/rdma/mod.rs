@@ -19,6 +19,7 @@ use super::load::{self, LoadMeasurement, ObjectSet, Operation, RunLength};
 use super::processes::{GATEWAY_ROLE, MeasuredProcesses};
 use super::transport::{HTTP_TRANSPORT_NAME, Transport};
 use crate::floors::RequestFloors;
+use crate::output::write_json;
 use anyhow::{Context, Result, bail};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -187,8 +188,7 @@ pub async fn run(arguments: RdmaArguments) -> Result<()> {
         let mut json_report = report::to_json(&rows, floors);
         json_report["floors"] = serde_json::to_value(floors)?;
         json_report["batches"] = serde_json::to_value(&comparisons)?;
-        std::fs::write(path, serde_json::to_vec_pretty(&json_report)?)
-            .with_context(|| format!("failed to write {}", path.display()))?;
+        write_json(path, &json_report)?;
     }
     rows.extend(batch_rows);
     let failure_count: u64 = rows.iter().map(|row| row.measurement.failure_count).sum();
@@ -300,7 +300,7 @@ impl BenchContext<'_> {
                 operation,
                 objects,
                 transport.create_workers(concurrency),
-                WARM_UP_DURATION,
+                RunLength::Time(WARM_UP_DURATION),
                 &MeasuredProcesses::default(),
             )
             .await?;
@@ -331,7 +331,7 @@ impl BenchContext<'_> {
                     operation,
                     objects,
                     slice_workers,
-                    slice_duration,
+                    RunLength::Time(slice_duration),
                     &self.gateway.server_processes,
                 )
                 .await?;

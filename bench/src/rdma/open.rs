@@ -6,9 +6,10 @@
 //! content that was stored. The timed reads are checked only by the SDK's own validation.
 
 use crate::gateway::BenchGateway;
+use crate::output::write_json;
 use crate::processes::{GATEWAY_ROLE, SERVER_ROLE};
 use crate::transport::{Transport, Worker};
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use bytes::Bytes;
 use futures::future::try_join_all;
 use hdrhistogram::Histogram;
@@ -19,7 +20,7 @@ use std::hint::black_box;
 use std::path::Path;
 use std::time::{Duration, Instant};
 use tenfour_client::Pattern;
-use tenfour_client::native::{Client, ClientConfig, ObjectHandle, OpenOptions, ReadMode};
+use tenfour_client::native::{Client, ObjectHandle, OpenOptions, ReadMode};
 use tenfour_daemon::table;
 use tenfour_report::units::ByteSize;
 
@@ -137,14 +138,14 @@ pub(super) async fn run(config: &RangeReadConfig<'_>, gateway: &BenchGateway) ->
         .map(|(start, end)| (end - start) * 100.0 / idle_duration.as_secs_f64());
     let mut rows = Vec::new();
     for size in config.range_sizes {
-        let round_count_and_duration = (config.round_count, round_duration);
         rows.extend(
             measure_read_methods(
                 gateway,
                 &mut methods,
                 content,
                 size.as_usize(),
-                round_count_and_duration,
+                config.round_count,
+                round_duration,
             )
             .await?,
         );
@@ -156,8 +157,7 @@ pub(super) async fn run(config: &RangeReadConfig<'_>, gateway: &BenchGateway) ->
     if let Some(path) = config.json_path {
         let json_report =
             serde_json::json!({ "idle_gateway_cpu_percent": idle_cpu_percent, "rows": rows });
-        std::fs::write(path, serde_json::to_vec_pretty(&json_report)?)
-            .with_context(|| format!("failed to write {}", path.display()))?;
+        write_json(path, &json_report)?;
     }
     Ok(())
 }
@@ -168,11 +168,7 @@ async fn create_handle_read_methods(
 ) -> Result<Vec<ReadMethod>> {
     let mut methods = Vec::new();
     for endpoint in &gateway.rdma_endpoints {
-        let credentials = &gateway.credentials;
-        let mut config = ClientConfig::new(&credentials.access_key, &credentials.secret_key);
-        (config.endpoints, config.region) = (vec![endpoint.clone()], gateway.region.clone());
-        config.retry.attempts_max = 1;
-        let client = match Client::connect(config).await {
+        let client = match Client::connect(gateway.native_client_config(endpoint)).await {
             Ok(client) => client,
             Err(error) => {
                 eprintln!("skipping {endpoint}: {error}");
@@ -235,7 +231,8 @@ async fn measure_read_methods(
     methods: &mut [ReadMethod],
     content: Pattern,
     range_bytes: usize,
-    (round_count, round_duration): (u32, Duration),
+    round_count: u32,
+    round_duration: Duration,
 ) -> Result<Vec<ReadMethodResult>> {
     let max_offset = content.len() - range_bytes as u64;
     let mut method_totals = Vec::new();
@@ -268,11 +265,11 @@ async fn measure_read_methods(
                 (round_index << 32..)
                     .zip(&mut method.readers)
                     .map(|(seed, reader)| {
-                        let random_range_parameters =
-                            (StdRng::seed_from_u64(seed), max_offset, range_bytes);
                         read_until(
                             reader,
-                            random_range_parameters,
+                            StdRng::seed_from_u64(seed),
+                            max_offset,
+                            range_bytes,
                             reads_per_sample,
                             started_at + round_duration,
                         )
@@ -306,7 +303,9 @@ async fn measure_read_methods(
 /// latencies of the timed reads.
 async fn read_until(
     reader: &mut RangeReader,
-    (mut rng, max_offset, range_bytes): (StdRng, u64, usize),
+    mut rng: StdRng,
+    max_offset: u64,
+    range_bytes: usize,
     reads_per_sample: u64,
     deadline: Instant,
 ) -> Result<Histogram<u64>> {

@@ -127,6 +127,7 @@ fn print_ratios_to_http(rows: &[ResultRow], processes: &MeasuredProcesses) {
 /// Breakdown of an operation's latency, computed from the gateway's timers for each stage of a
 /// request. It is available only for objects that fit in one erasure-coded stripe. In a larger
 /// object, the stages of different stripes overlap in time.
+#[derive(serde::Serialize)]
 struct LatencyBreakdown {
     /// Mean latency seen by the client.
     mean_us: f64,
@@ -256,22 +257,12 @@ pub(super) fn print_ratios_to_floors(rows: &[ResultRow], floors: RequestFloors) 
         floors.put_us_per_mib, floors.get_us_per_mib
     );
     let format_row = |row: &ResultRow| {
-        vec![
-            row.operation.name().to_owned(),
-            row.object_size.to_string(),
-            row.concurrency.to_string(),
-            row.transport_name.clone(),
-            format!("{:.2}", row.ratio_to_floor(floors)),
-        ]
+        let mut cells = label_cells(row);
+        cells.push(format!("{:.2}", row.ratio_to_floor(floors)));
+        cells
     };
     table::print(
-        &[
-            "operation",
-            "size",
-            "in flight",
-            "transport",
-            "to the floor",
-        ],
+        &[&LABEL_COLUMNS[..], &["to the floor"]].concat(),
         &rows.iter().map(format_row).collect::<Vec<_>>(),
     );
 }
@@ -279,15 +270,7 @@ pub(super) fn print_ratios_to_floors(rows: &[ResultRow], floors: RequestFloors) 
 pub(super) fn to_json(rows: &[ResultRow], floors: Option<RequestFloors>) -> Value {
     let row_to_json = |row: &ResultRow| {
         let measurement = &row.measurement;
-        let breakdown = LatencyBreakdown::from_row(row).map(|breakdown| {
-            json!({
-                "mean_us": breakdown.mean_us,
-                "metadata_us": breakdown.metadata_us,
-                "nodes_us": breakdown.nodes_us,
-                "copy_us": breakdown.copy_us,
-                "rest_us": breakdown.rest_us,
-            })
-        });
+
         json!({
             "over": row.transport_name,
             "operation": row.operation.name(),
@@ -305,7 +288,7 @@ pub(super) fn to_json(rows: &[ResultRow], floors: Option<RequestFloors>) -> Valu
             "all_cpu_us_per_operation": row.total_cpu_us(),
             "cpu_seconds_by_role": measurement.server_cpu_by_role,
             "server_cpu_to_floor": floors.map(|floors| row.ratio_to_floor(floors)),
-        "breakdown": breakdown,
+        "breakdown": LatencyBreakdown::from_row(row),
             "cached_percent": row.cache_hit_percent(),
             "counted": row.counter_increases,
         })

@@ -2,8 +2,7 @@
 //! placement code decides where shards move and which disks are read. The costs per byte are
 //! measured, or given as options.
 //!
-//! A placement group is a list of slots, one for each shard of a stripe. Each slot is assigned to a
-//! disk. When a disk is lost, its slots move to other disks.
+//! When a disk is lost, its slots move to other disks.
 //!
 //! The model assumes that disks, network links and cores are otherwise idle, and that the slowest
 //! resource determines the time.

@@ -1,16 +1,13 @@
 //! Measures how the metadata service's costs grow with the number of disks. Covers the commands of
-//! the cluster group, the size of the cluster map, and heartbeat handling on the Raft leader. The
-//! cluster group is the Raft group that holds the cluster configuration.
-//!
-//! The cluster map lists the nodes, disks and placement groups. A placement group has one slot for
-//! each shard of a stripe, and assigns each slot to a disk.
+//! the cluster group, the size of the cluster map, and heartbeat handling on the Raft leader.
 //!
 //! Nodes are simulated. They register, send heartbeats and lose disks through the same commands and
 //! messages as real nodes. Each node has a single disk. That maximizes the number of nodes, which
 //! is the worst case for the map and for the leader.
 
+use super::RunControl;
 use super::growth::{GrowthLimit, Measurement};
-use super::{RunControl, median_seconds};
+use crate::output::median;
 use anyhow::{Context, Result, bail, ensure};
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -117,7 +114,7 @@ fn median_time(
     let mut times = (0..repeat_count)
         .map(|_| timed_operation())
         .collect::<Result<Vec<_>>>()?;
-    Ok(Duration::from_secs_f64(median_seconds(&mut times)))
+    Ok(median(&mut times))
 }
 
 fn register_node_command(node_id: u32) -> ClusterCommand {
@@ -274,7 +271,7 @@ fn measure_disk_loss(
         ),
         time_measurement(
             "recording one disk's completed repair",
-            Duration::from_secs_f64(median_seconds(&mut repair_times)),
+            median(&mut repair_times),
         ),
     ])
 }

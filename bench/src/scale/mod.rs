@@ -19,6 +19,7 @@ mod settings;
 pub use reading::{ReaderArguments, run_reader};
 
 use super::repair::model;
+use crate::output::write_json;
 use anyhow::{Context, Result, bail, ensure};
 use growth::{GrowthLimit, Measurement, SIZE_COUNT, ScalingTable, format_with_separators};
 use indicatif::{ProgressBar, ProgressStyle};
@@ -93,8 +94,7 @@ pub async fn run(arguments: ScaleArguments) -> Result<()> {
     if let Some(path) = json_path {
         let json_report =
             json!({ "tables": tables.iter().map(ScalingTable::to_json).collect::<Vec<_>>() });
-        std::fs::write(&path, serde_json::to_vec_pretty(&json_report)?)
-            .with_context(|| format!("failed to write {}", path.display()))?;
+        write_json(&path, &json_report)?;
     }
     let labels_exceeding_limit: Vec<&str> = tables
         .iter()
@@ -125,15 +125,7 @@ fn measure_all(arguments: &ScaleArguments, stop_flag: &AtomicBool) -> Result<Vec
     if !arguments.only_users {
         objects::check_free_space(&parent_dir, arguments.objects)?;
     }
-    let dir = tempfile::Builder::new()
-        .prefix("tenfour-bench-")
-        .tempdir_in(&parent_dir)
-        .with_context(|| {
-            format!(
-                "failed to create a temporary directory in {}",
-                parent_dir.display()
-            )
-        })?;
+    let dir = crate::temporary::create_temp_dir(Some(&parent_dir))?;
     let style = ProgressStyle::with_template(
         "{spinner} {msg} {wide_bar} {human_pos} of {human_len}, {eta} left",
     )?;
@@ -256,14 +248,6 @@ fn measure_each_size(
         measure(medium_size)?,
         measure(large_size)?,
     ])
-}
-
-/// Returns the median of `durations` in seconds.
-fn median_seconds(durations: &mut [Duration]) -> f64 {
-    durations.sort_unstable();
-    durations
-        .get(durations.len() / 2)
-        .map_or(0.0, Duration::as_secs_f64)
 }
 
 #[cfg(test)]

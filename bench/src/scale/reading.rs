@@ -1,5 +1,5 @@
 //! Measures the queries that a metadata group serves for S3 requests, repair, lifecycle scans and
-//! backups. A metadata group is a Raft group that holds object metadata.
+//! backups.
 //!
 //! The queries are the same ones that gateways and nodes send. The benchmark also counts the table
 //! rows that each query reads. That count distinguishes a seek from a scan, regardless of the
@@ -9,6 +9,7 @@ use super::growth::{GrowthLimit, Measurement, format_with_separators};
 use super::objects::{
     BUCKET_ID, OBJECTS_PER_STRIPE, PLACEMENT_GROUP_COUNT, key, key_at_ring_position,
 };
+use crate::output::median;
 use crate::processes::peak_rss_kib;
 use anyhow::{Result, bail, ensure};
 use std::path::{Path, PathBuf};
@@ -130,7 +131,7 @@ pub(super) fn measure_reads(dir: &Path, object_count: u64) -> Result<Vec<Measure
     let Some(group) = opened_group else {
         bail!("the metadata group's tables were not opened")
     };
-    let open_seconds = super::median_seconds(&mut open_times);
+    let open_seconds = median(&mut open_times).as_secs_f64();
     let mut measurements = vec![Measurement::new(
         "opening the tables: ms",
         GrowthLimit::Proportional,

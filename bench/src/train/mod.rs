@@ -30,6 +30,7 @@ mod tenants;
 use super::cost::OperationCost;
 use super::gateway::{BenchGateway, GatewayArguments};
 use super::transport::Transport;
+use crate::output::write_json;
 use anyhow::{Context, Result, bail, ensure};
 use checkpoint::{CheckpointLayout, CheckpointPhase};
 use clap::value_parser;
@@ -169,8 +170,7 @@ impl TrainArguments {
         let Some(path) = &self.json else {
             return Ok(());
         };
-        std::fs::write(path, serde_json::to_vec_pretty(report)?)
-            .with_context(|| format!("failed to write {}", path.display()))
+        write_json(path, report)
     }
 
     fn is_enabled(&self, workload: Workload) -> bool {

@@ -18,12 +18,12 @@ use tenfour_admin::commands::{CallerPermissions, CommandEvent, EventSink};
 use tenfour_daemon::config::{ClusterSection, read_gateway_key_settings};
 use tenfour_daemon::connect::{ClusterLocation, connect, connect_with_retry};
 use tenfour_daemon::exporter::gateway_metrics_sockets;
-use tenfour_daemon::internal_gateway::with_gateway;
+use tenfour_daemon::internal_gateway::{default_gateway_config, with_gateway};
 use tenfour_daemon::local::layout::metrics_sockets;
 use tenfour_daemon::process::gateway::GatewayCommandContext;
 use tenfour_daemon::report::counters::{self, Counters};
 use tenfour_daemon::table;
-use tenfour_gateway::{Gateway, GatewayConfig};
+use tenfour_gateway::Gateway;
 use tenfour_kms::KeysConfig;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::Config;
@@ -257,22 +257,10 @@ impl Session {
         if let ClusterAccess::Gateway(gateway_context, _) = &self.0.access {
             return use_gateway(&gateway_context.gateway).await;
         }
-        let cluster_section = self.cluster_section()?;
-        let default_config = GatewayConfig::new(
-            cluster_section.cluster_id()?,
-            cluster_section.read_cluster_key()?,
-            cluster_section.metadata.clone(),
-        );
-        with_gateway(
-            GatewayConfig {
-                fabric,
-                keys: keys_config,
-                pool_bytes: TEMPORARY_GATEWAY_POOL_BYTES,
-                ..default_config
-            },
-            use_gateway,
-        )
-        .await
+        let mut config = default_gateway_config(&self.cluster_section()?, fabric)?;
+        config.keys = keys_config;
+        config.pool_bytes = TEMPORARY_GATEWAY_POOL_BYTES;
+        with_gateway(config, use_gateway).await
     }
 
     /// Inside a gateway, returns that gateway's counters. For a `tenfour up` cluster, returns the

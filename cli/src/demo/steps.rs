@@ -12,17 +12,14 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 use tenfour_client::{Body, Pattern, S3};
-use tenfour_daemon::config::defaults;
 use tenfour_daemon::files::{PathContext, write_private_text};
 use tenfour_daemon::internal_gateway::start_internal_gateway;
-use tenfour_daemon::local::addresses::find_free_loopback_addresses;
 use tenfour_daemon::local::cluster::LocalCluster;
-use tenfour_daemon::local::console::ConsoleListen;
 use tenfour_daemon::local::layout::LocalClusterOptions;
 use tenfour_daemon::verify::{WidthSummary, verify_stripes};
 use tenfour_gateway::Gateway;
 use tenfour_report::stripes::fetch_all_stripes;
-use tenfour_report::units::{ByteSize, Period};
+use tenfour_report::units::ByteSize;
 use tenfour_types::{Scaled, StripeId, TimeScale};
 use tokio::process::Command;
 
@@ -91,36 +88,8 @@ struct DemoRun<'a> {
 impl<'a> DemoRun<'a> {
     async fn start(arguments: &DemoArguments, seed: u64, dir: &'a Path) -> Result<Self> {
         let started_at = Instant::now();
-        let free_addresses = find_free_loopback_addresses(2, &[])?;
-        let options = LocalClusterOptions {
-            s3_address: *free_addresses
-                .first()
-                .context("no free loopback port for the demo's S3 endpoint")?,
-            console: ConsoleListen::Disabled,
-            rdma_address: free_addresses.get(1).copied(),
-            direct_reads: false,
-            tls: None,
-            node_count: None,
-            gateway_count: 1,
-            region: None,
-            domain: None,
-            fabric: arguments.fabric.clone(),
-            etag_algorithm: "md5".to_owned(),
-            codec: "auto".to_owned(),
-            // Disable the cache, so that reads must come from the surviving nodes.
-            cache_size: ByteSize::default(),
-            credentials: None,
-            segment_size: ByteSize::from_mib(32),
-            metadata_backup_every: Period::default(),
-            lifecycle_day: defaults::lifecycle_day(),
-            encrypt_by_default: false,
-            sse_c_without_tls: false,
-            sigv2_mode: defaults::sigv2(),
-            event_targets: Vec::new(),
-            audit_log_path: None,
-            master_key_file: None,
-            kms: Vec::new(),
-        };
+        let mut options = LocalClusterOptions::temporary(&arguments.fabric, true)?;
+        options.segment_size = ByteSize::from_mib(32);
         let s3_address: SocketAddr = options.s3_address;
         println!("starting 3 metadata, 14 node and 1 gateway processes …");
         let cluster = LocalCluster::start(&dir.join("cluster"), options, false).await?;

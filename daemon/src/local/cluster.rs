@@ -10,7 +10,7 @@ use crate::local::stopped::ensure_no_unfinished_restore;
 use crate::local::supervisor::{ProcessSpec, SupervisedProcess};
 use crate::process::removed::was_removed;
 use anyhow::{Context, Result, bail};
-use futures::future::join_all;
+use futures::future::{LocalBoxFuture, join_all};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
@@ -45,7 +45,16 @@ impl LocalCluster {
     /// Starts the cluster in `cluster_dir`, creating it if needed, and waits until the gateways
     /// serve S3. In a new cluster, every node must start. An existing cluster can run without some
     /// nodes, as long as every object is readable.
-    pub async fn start(
+    #[inline(never)]
+    pub fn start(
+        cluster_dir: &Path,
+        options: LocalClusterOptions,
+        restart_on_exit: bool,
+    ) -> LocalBoxFuture<'_, Result<Self>> {
+        Box::pin(Self::start_processes(cluster_dir, options, restart_on_exit))
+    }
+
+    async fn start_processes(
         cluster_dir: &Path,
         options: LocalClusterOptions,
         restart_on_exit: bool,

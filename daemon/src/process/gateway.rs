@@ -22,6 +22,7 @@ use crate::config::{
 use crate::connect::{READY_TIMEOUT, connect_with_scope_and_retry};
 use crate::hosts::{parse_or_resolve_ip, resolve_listen_address, resolve_or_use_wildcard};
 use anyhow::{Context, Result, bail};
+use futures::future::LocalBoxFuture;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -75,7 +76,15 @@ pub struct GatewayCommandContext {
 pub type CommandFactory = fn(GatewayCommandContext) -> Arc<dyn CommandRegistry>;
 
 /// Runs the gateway until shutdown is requested.
-pub async fn run(
+#[inline(never)]
+pub fn run(
+    arguments: ProcessArguments,
+    command_factory: Option<CommandFactory>,
+) -> LocalBoxFuture<'static, Result<()>> {
+    Box::pin(run_until_shutdown(arguments, command_factory))
+}
+
+async fn run_until_shutdown(
     arguments: ProcessArguments,
     command_factory: Option<CommandFactory>,
 ) -> Result<()> {

@@ -10,6 +10,7 @@ use crate::hosts::resolve_or_use_wildcard;
 use crate::joining::join_handler;
 use crate::mounts::require_disk_mounted;
 use anyhow::{Context, Result, bail};
+use futures::future::LocalBoxFuture;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
@@ -35,15 +36,18 @@ pub fn required_descriptor_count(meta_file: &MetaFile) -> usize {
 }
 
 /// Runs the replica until shutdown is requested, or its Raft core or store fails.
-pub async fn run(arguments: ProcessArguments) -> Result<()> {
-    let (config_path, meta_file) = arguments.read_config_file::<MetaFile>()?;
-    let readiness = Readiness::new();
-    let ready_address = meta_file.ready_listen.clone();
-    tokio::select! {
-        biased;
-        Err(error) = readiness.serve(ready_address.as_ref()) => Err(error),
-        result = run_replica(arguments, config_path, meta_file, &readiness) => result,
-    }
+#[inline(never)]
+pub fn run(arguments: ProcessArguments) -> LocalBoxFuture<'static, Result<()>> {
+    Box::pin(async move {
+        let (config_path, meta_file) = arguments.read_config_file::<MetaFile>()?;
+        let readiness = Readiness::new();
+        let ready_address = meta_file.ready_listen.clone();
+        tokio::select! {
+            biased;
+            Err(error) = readiness.serve(ready_address.as_ref()) => Err(error),
+            result = run_replica(arguments, config_path, meta_file, &readiness) => result,
+        }
+    })
 }
 
 async fn run_replica(

@@ -29,6 +29,7 @@ pub use disks::check_capacity_fits_filesystem;
 use crate::config::limits::CONNECTION_DESCRIPTORS;
 use crate::config::{ProcessFile, default_config_path, read_process_config};
 use anyhow::Result;
+use futures::future::LocalBoxFuture;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::future::Future;
 use std::io::Write;
@@ -74,6 +75,12 @@ pub fn run_on_new_runtime(
     worker_count: usize,
     main_future: impl Future<Output = Result<()>>,
 ) -> Result<()> {
+    block_on(worker_count, Box::pin(main_future))
+}
+
+// Not generic, so that the runtime's code is compiled once, and with this crate's optimization.
+#[inline(never)]
+fn block_on(worker_count: usize, main_future: LocalBoxFuture<'_, Result<()>>) -> Result<()> {
     let mut builder = match worker_count {
         0 | 1 => tokio::runtime::Builder::new_current_thread(),
         _ => tokio::runtime::Builder::new_multi_thread(),

@@ -19,6 +19,7 @@ use crate::config::NodeFile;
 use crate::config::limits::Machine;
 use crate::connect::{READY_TIMEOUT, connect_with_scope_and_retry};
 use anyhow::{Context, Result, bail};
+use futures::future::LocalBoxFuture;
 use std::future::Future;
 use std::path::PathBuf;
 use std::pin::{Pin, pin};
@@ -63,15 +64,18 @@ pub fn required_descriptor_count(node_file: &NodeFile) -> usize {
 ///
 /// A node that is marked out stops serving, but its process keeps running, because the supervisor
 /// would restart it if it exited. The node resumes when an operator returns it to service.
-pub async fn run(arguments: ProcessArguments) -> Result<()> {
-    let (config_path, node_file) = arguments.read_config_file::<NodeFile>()?;
-    let readiness = Readiness::new();
-    let ready_address = node_file.ready_listen.clone();
-    tokio::select! {
-        biased;
-        Err(error) = readiness.serve(ready_address.as_ref()) => Err(error),
-        result = run_node(arguments, config_path, node_file, &readiness) => result,
-    }
+#[inline(never)]
+pub fn run(arguments: ProcessArguments) -> LocalBoxFuture<'static, Result<()>> {
+    Box::pin(async move {
+        let (config_path, node_file) = arguments.read_config_file::<NodeFile>()?;
+        let readiness = Readiness::new();
+        let ready_address = node_file.ready_listen.clone();
+        tokio::select! {
+            biased;
+            Err(error) = readiness.serve(ready_address.as_ref()) => Err(error),
+            result = run_node(arguments, config_path, node_file, &readiness) => result,
+        }
+    })
 }
 
 async fn run_node(

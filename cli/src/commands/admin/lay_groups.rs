@@ -1,5 +1,4 @@
-//! `tenfour admin lay-groups`: creates the placement groups of a new cluster. A placement group is
-//! a list of disks that hold the shards of a stripe.
+//! `tenfour admin lay-groups`: creates the placement groups of a new cluster.
 //!
 //! The placement groups use only the nodes that have registered so far. Nodes that register later
 //! hold no data until an operator admits them.

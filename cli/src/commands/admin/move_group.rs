@@ -1,8 +1,7 @@
 //! `tenfour admin move-group`: shows which replicas host each metadata group, and moves groups
 //! between replicas while the cluster stays online.
 //!
-//! A metadata group is a Raft group, and a replica is a metadata server process. Group 0 holds the
-//! cluster configuration. It runs on every replica and cannot be moved.
+//! Group 0 holds the cluster configuration. It runs on every replica and cannot be moved.
 
 use super::commit_cluster_command;
 use crate::commands::session::{Session, outln};
@@ -64,7 +63,7 @@ pub(super) async fn run(session: &Session, arguments: MoveGroupArguments) -> Res
         .await?;
     }
     let status = metadata.status().await?;
-    let (Some(group_number), Some(source_replica_id), Some(destination_replica_id)) =
+    let (Some(group_number), Some(source), Some(destination)) =
         (arguments.group, arguments.from, arguments.to)
     else {
         print_groups(
@@ -75,23 +74,10 @@ pub(super) async fn run(session: &Session, arguments: MoveGroupArguments) -> Res
         return Ok(());
     };
     let group = MetaGroupId(group_number);
-    validate_move(&status, group, source_replica_id, destination_replica_id)?;
-    commit_cluster_command(
-        &metadata,
-        ClusterCommand::MoveGroup {
-            group,
-            source_replica: source_replica_id,
-            destination_replica: destination_replica_id,
-        },
-    )
-    .await?;
-    outln!(
-        session,
-        "moving metadata group {} from replica {source_replica_id} to replica {destination_replica_id}",
-        group.0
-    );
+    validate_move(&status, group, source, destination)?;
+    start_move(session, &metadata, group, source, destination).await?;
     if arguments.wait {
-        wait_for_move(session, &metadata, group, destination_replica_id).await
+        wait_for_move(session, &metadata, group, destination).await
     } else {
         Ok(())
     }
@@ -250,28 +236,15 @@ fn ensure_group_moved(
 pub(super) async fn move_all_groups_off(
     session: &Session,
     metadata: &Metadata,
-    source_replica_id: u64,
+    source: u64,
 ) -> Result<()> {
     loop {
         let status = metadata.status().await?;
-        let Some((group, destination_replica_id)) = next_move(&status, source_replica_id) else {
+        let Some((group, destination)) = next_move(&status, source) else {
             return Ok(());
         };
-        commit_cluster_command(
-            metadata,
-            ClusterCommand::MoveGroup {
-                group,
-                source_replica: source_replica_id,
-                destination_replica: destination_replica_id,
-            },
-        )
-        .await?;
-        outln!(
-            session,
-            "moving metadata group {} from replica {source_replica_id} to replica {destination_replica_id}",
-            group.0
-        );
-        wait_for_move(session, metadata, group, destination_replica_id).await?;
+        start_move(session, metadata, group, source, destination).await?;
+        wait_for_move(session, metadata, group, destination).await?;
     }
 }
 
@@ -307,6 +280,27 @@ fn next_move(status: &MetadataStatus, source_replica_id: u64) -> Option<(MetaGro
                     .find(|candidate_id| !group_status.voters.contains(candidate_id))?,
             ))
         })
+}
+
+async fn start_move(
+    session: &Session,
+    metadata: &Metadata,
+    group: MetaGroupId,
+    source_replica: u64,
+    destination_replica: u64,
+) -> Result<()> {
+    let command = ClusterCommand::MoveGroup {
+        group,
+        source_replica,
+        destination_replica,
+    };
+    commit_cluster_command(metadata, command).await?;
+    outln!(
+        session,
+        "moving metadata group {} from replica {source_replica} to replica {destination_replica}",
+        group.0
+    );
+    Ok(())
 }
 
 #[cfg(test)]

@@ -1,8 +1,7 @@
 //! `tenfour admin split-group`: splits a metadata group in two, while the cluster stays online.
 //!
-//! A metadata group is a Raft group that holds part of the object metadata. Object keys are hashed
-//! into key slots, and each slot belongs to one group. A split moves half the slots of a group (the
-//! parent) to a new group (the child).
+//! Object keys are hashed into key slots, and each slot belongs to one group. A split moves half
+//! the slots of a group (the parent) to a new group (the child).
 
 use super::commit_cluster_command;
 use crate::commands::session::{Session, noteln, outln};

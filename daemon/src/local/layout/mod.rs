@@ -25,7 +25,9 @@ use crate::config::{
 };
 use crate::connect::cluster_section_from_plan;
 use crate::files::PathContext;
-use crate::local::addresses::{assign_ips_round_robin, find_free_addresses};
+use crate::local::addresses::{
+    assign_ips_round_robin, find_free_addresses, find_free_loopback_addresses,
+};
 use crate::local::console::{ConsoleListen, PortReservation};
 use crate::local::fabric::FabricArguments;
 use crate::local::keys;
@@ -102,6 +104,43 @@ pub struct LocalClusterOptions {
     pub audit_log_path: Option<PathBuf>,
     /// Master key file to use instead of the one in the cluster's directory.
     pub master_key_file: Option<PathBuf>,
+}
+
+impl LocalClusterOptions {
+    /// Options for 14 nodes and one gateway on free ports, without periodic metadata backups. The
+    /// gateway's cache is disabled, so that all reads reach the nodes.
+    pub fn temporary(fabric: &FabricArguments, serves_rdma: bool) -> Result<Self> {
+        let address_count = if serves_rdma { 2 } else { 1 };
+        let mut free_addresses = find_free_loopback_addresses(address_count, &[])?.into_iter();
+        Ok(Self {
+            s3_address: free_addresses
+                .next()
+                .context("failed to find a free TCP port for the temporary cluster")?,
+            console: ConsoleListen::Disabled,
+            rdma_address: free_addresses.next(),
+            direct_reads: false,
+            tls: None,
+            node_count: None,
+            gateway_count: 1,
+            region: None,
+            domain: None,
+            fabric: fabric.clone(),
+            etag_algorithm: "md5".to_owned(),
+            codec: "auto".to_owned(),
+            credentials: None,
+            segment_size: ByteSize::from_mib(64),
+            cache_size: ByteSize::default(),
+            metadata_backup_every: Period::default(),
+            lifecycle_day: defaults::lifecycle_day(),
+            encrypt_by_default: false,
+            sse_c_without_tls: false,
+            sigv2_mode: defaults::sigv2(),
+            event_targets: Vec::new(),
+            audit_log_path: None,
+            master_key_file: None,
+            kms: Vec::new(),
+        })
+    }
 }
 
 /// The directory and settings of a single-machine cluster. The directory stays locked while this

@@ -38,7 +38,7 @@ pub(super) fn parse_timestamp_or_age_ms(text: &str) -> Result<u64> {
     Ok(now.saturating_sub(age.0).as_millis() as u64)
 }
 
-fn complete_backups(backups: &[FoundBackup]) -> impl Iterator<Item = &Backup> {
+pub(super) fn complete_backups(backups: &[FoundBackup]) -> impl Iterator<Item = &Backup> {
     backups
         .iter()
         .filter_map(|found_backup| found_backup.backup.as_ref().ok())

@@ -15,13 +15,14 @@ mod report;
 
 use crate::commands::session::{Session, noteln, outln};
 use anyhow::{Context, Result, anyhow, bail};
-use choice::{BackupFilter, choose_backup, parse_timestamp_or_age_ms, print_backups};
+use choice::{
+    BackupFilter, choose_backup, complete_backups, parse_timestamp_or_age_ms, print_backups,
+};
 use live_replicas::RestoreSourceKind;
 use report::{MismatchLog, print_comparison, print_key_status};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::SystemTime;
 use tenfour_daemon::config::{ClusterSection, default_config_path};
 use tenfour_daemon::local::stopped::StoppedCluster;
 use tenfour_kms::master::MasterKeys;
@@ -243,10 +244,8 @@ impl RestoreJob {
             return Ok(false);
         };
         let backups = disks.list_backups();
-        let mut complete_backups = backups
-            .iter()
-            .filter_map(|found_backup| found_backup.backup.as_ref().ok());
-        Ok(complete_backups.any(|backup| backup.catalogue.created_ms > replicas_built_at_ms))
+        Ok(complete_backups(&backups)
+            .any(|backup| backup.catalogue.created_ms > replicas_built_at_ms))
     }
 
     fn restore_from_replica(&self, replica_dir: &Path, is_confirmed: bool) -> Result<()> {
@@ -270,9 +269,7 @@ impl RestoreJob {
             .as_ref()
             .map(|disks| disks.list_backups())
             .unwrap_or_default();
-        let catalogues = backups
-            .iter()
-            .filter_map(|found_backup| Some(&found_backup.backup.as_ref().ok()?.catalogue));
+        let catalogues = complete_backups(&backups).map(|backup| &backup.catalogue);
         if let Some(newer_backup) = catalogues
             .max_by_key(|catalogue| catalogue.number)
             .filter(|catalogue| catalogue.number > survivor_backup_history.last_started_number)
@@ -456,10 +453,8 @@ impl RestoreJob {
             if !may_replace_metadata {
                 self.check_only_uninitialized_store(dir)?;
             }
-            let now_unix_seconds = SystemTime::now()
-                .duration_since(SystemTime::UNIX_EPOCH)?
-                .as_secs();
-            let new_path = staged_restore.move_aside(dir, now_unix_seconds)?;
+
+            let new_path = staged_restore.move_aside(dir, tenfour_ops::now_ms() / 1000)?;
             outln!(
                 self.session,
                 "  moved the contents of {} to {}",
