@@ -317,6 +317,22 @@ pub(super) fn put<T: Serialize>(
     Ok(())
 }
 
+/// Reads a row of which a group has at most one. Its key is only a [`keys::tag`].
+pub(super) fn get_singleton<T: DeserializeOwned>(
+    table: &dyn Table,
+    tag: u8,
+) -> Result<Option<T>, TableError> {
+    get(table, Space::State, &keys::state(tag))
+}
+
+pub(super) fn put_singleton<T: Serialize>(
+    table: &mut dyn TableMut,
+    tag: u8,
+    value: &T,
+) -> Result<(), TableError> {
+    put(table, Space::State, keys::state(tag), value)
+}
+
 /// Visits the rows whose key begins with `prefix`, from `start_key` on.
 pub(super) fn scan_prefix(
     table: &dyn Table,
@@ -357,15 +373,10 @@ pub(super) fn first_keys(
 
 impl GroupHead {
     pub(super) fn load(table: &dyn Table) -> Result<Self, TableError> {
-        Ok(get(table, Space::State, &keys::state(keys::tag::GROUP_HEAD))?.unwrap_or_default())
+        Ok(get_singleton(table, keys::tag::GROUP_HEAD)?.unwrap_or_default())
     }
     pub(super) fn save(&self, table: &mut dyn TableMut) -> Result<(), TableError> {
-        put(
-            table,
-            Space::State,
-            keys::state(keys::tag::GROUP_HEAD),
-            self,
-        )
+        put_singleton(table, keys::tag::GROUP_HEAD, self)
     }
 }
 

@@ -11,9 +11,9 @@
 //! Invariant: the last restorable backup is never removed.
 
 use super::ClusterTxn;
-use crate::state::keys::{self, tag};
+use crate::state::keys::tag;
 use crate::state::rows;
-use crate::table::{Space, Table, TableError, TableMut};
+use crate::table::{Table, TableError, TableMut};
 use tenfour_metadata_client::api::backup::{
     BACKUPS_RETAINED, BackupCatalog, BackupInfo, BackupSeries, FULL_BACKUPS_RETAINED_MAX,
     FULL_BACKUPS_RETAINED_MIN, FinishedBackup, FullBackup, FullBackups,
@@ -21,13 +21,12 @@ use tenfour_metadata_client::api::backup::{
 use tenfour_metadata_client::api::cluster::{ClusterRejection, ClusterReply, ClusterSuccess};
 
 pub fn load_backup_catalog(table: &dyn Table) -> Result<BackupCatalog, TableError> {
-    Ok(rows::get(table, Space::State, &keys::state(tag::BACKUPS))?.unwrap_or_default())
+    Ok(rows::get_singleton(table, tag::BACKUPS)?.unwrap_or_default())
 }
 
 /// Returns all backups, together with the record of which ones are full backups.
 pub fn load_backup_series(table: &dyn Table) -> Result<BackupSeries, TableError> {
-    let full_backups =
-        rows::get(table, Space::State, &keys::state(tag::FULL_BACKUPS))?.unwrap_or_default();
+    let full_backups = rows::get_singleton(table, tag::FULL_BACKUPS)?.unwrap_or_default();
     Ok(BackupSeries {
         backups: load_backup_catalog(table)?,
         full_backups,
@@ -37,11 +36,7 @@ pub fn load_backup_series(table: &dyn Table) -> Result<BackupSeries, TableError>
 /// Returns the highest backup number at the time the metadata was restored, or `None` if it was
 /// never restored. Backups with higher numbers were taken after the restore.
 pub fn last_backup_before_restore(table: &dyn Table) -> Result<Option<u64>, TableError> {
-    rows::get(
-        table,
-        Space::State,
-        &keys::state(tag::LAST_BACKUP_BEFORE_RESTORE),
-    )
+    rows::get_singleton(table, tag::LAST_BACKUP_BEFORE_RESTORE)
 }
 
 /// Forces the next backup after a restore to be a full one. To do so, clears the series id and
@@ -76,19 +71,14 @@ pub(super) fn save_backup_catalog(
     table: &mut dyn TableMut,
     catalog: &BackupCatalog,
 ) -> Result<(), TableError> {
-    rows::put(table, Space::State, keys::state(tag::BACKUPS), catalog)
+    rows::put_singleton(table, tag::BACKUPS, catalog)
 }
 
 fn save_full_backups(
     table: &mut dyn TableMut,
     full_backups: &FullBackups,
 ) -> Result<(), TableError> {
-    rows::put(
-        table,
-        Space::State,
-        keys::state(tag::FULL_BACKUPS),
-        full_backups,
-    )
+    rows::put_singleton(table, tag::FULL_BACKUPS, full_backups)
 }
 
 /// Allocates the next backup number. Rejected unless `last_known_number` is the last number

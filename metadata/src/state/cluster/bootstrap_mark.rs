@@ -5,13 +5,13 @@
 //! wins, and all of them receive the winner's mark.
 
 use super::ClusterTxn;
-use crate::state::keys::{self, tag};
+use crate::state::keys::tag;
 use crate::state::rows;
-use crate::table::{Space, Table, TableError};
+use crate::table::{Table, TableError};
 use tenfour_metadata_client::api::cluster::{ClusterReply, ClusterSuccess, StateMark};
 
 pub(super) fn load_mark(table: &dyn Table) -> Result<Option<StateMark>, TableError> {
-    rows::get(table, Space::State, &keys::state(tag::STATE_MARK))
+    rows::get_singleton(table, tag::STATE_MARK)
 }
 
 /// Stores `new_mark` if there is no mark yet, or if the current mark's id is `expected_mark_id`.
@@ -25,11 +25,6 @@ pub(super) fn compare_and_swap_mark(
     if let Some(existing_mark) = current_mark.filter(|mark| Some(mark.id) != expected_mark_id) {
         return Ok(Ok(ClusterSuccess::StateMark(existing_mark)));
     }
-    rows::put(
-        txn.table,
-        Space::State,
-        keys::state(tag::STATE_MARK),
-        &new_mark,
-    )?;
+    rows::put_singleton(txn.table, tag::STATE_MARK, &new_mark)?;
     Ok(Ok(ClusterSuccess::StateMark(new_mark)))
 }

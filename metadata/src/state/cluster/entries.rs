@@ -35,7 +35,7 @@ pub(super) fn row_key(key: &ConfigKey) -> Vec<u8> {
 }
 
 fn load_entry_count(table: &dyn Table) -> Result<u64, TableError> {
-    Ok(rows::get(table, Space::State, &keys::state(tag::CONFIG_ENTRY_COUNT))?.unwrap_or(0))
+    Ok(rows::get_singleton(table, tag::CONFIG_ENTRY_COUNT)?.unwrap_or(0))
 }
 
 impl ClusterTxn<'_> {
@@ -64,12 +64,7 @@ impl ClusterTxn<'_> {
                 } else {
                     old_count + 1
                 };
-                rows::put(
-                    self.table,
-                    Space::State,
-                    keys::state(tag::CONFIG_ENTRY_COUNT),
-                    &new_count,
-                )?;
+                rows::put_singleton(self.table, tag::CONFIG_ENTRY_COUNT, &new_count)?;
             }
             self.changed_keys.insert(key);
         }
@@ -115,12 +110,7 @@ impl ClusterTxn<'_> {
                 Ok(ScanControl::Continue)
             })?;
         }
-        rows::put(
-            self.table,
-            Space::State,
-            keys::state(tag::CONFIG_ENTRY_COUNT),
-            &entry_count,
-        )
+        rows::put_singleton(self.table, tag::CONFIG_ENTRY_COUNT, &entry_count)
     }
 
     /// Appends the keys that changed in the current config version to the change log, and removes

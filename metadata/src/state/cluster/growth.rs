@@ -265,18 +265,13 @@ pub(super) fn set_rebalance_rate(
     txn: &mut ClusterTxn<'_>,
     rate: &RebalanceRate,
 ) -> Result<ClusterReply, TableError> {
-    rows::put(
-        txn.table,
-        Space::State,
-        keys::state(tag::REBALANCE_RATE),
-        rate,
-    )?;
+    rows::put_singleton(txn.table, tag::REBALANCE_RATE, rate)?;
     Ok(Ok(ClusterSuccess::Done))
 }
 
 /// Returns the rebalance rate last set by an operator, or the default.
 pub fn load_rebalance_rate(table: &dyn Table) -> Result<RebalanceRate, TableError> {
-    Ok(rows::get(table, Space::State, &keys::state(tag::REBALANCE_RATE))?.unwrap_or_default())
+    Ok(rows::get_singleton(table, tag::REBALANCE_RATE)?.unwrap_or_default())
 }
 
 fn change_disk_states(

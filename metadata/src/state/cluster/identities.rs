@@ -12,7 +12,7 @@ use tenfour_metadata_client::api::cluster::{
 
 /// Returns the revision of the last identity change, or 0 if there has been none.
 pub(super) fn load_revision(table: &dyn Table) -> Result<u64, TableError> {
-    Ok(rows::get(table, Space::State, &keys::state(tag::IDENTITIES_REVISION))?.unwrap_or_default())
+    Ok(rows::get_singleton(table, tag::IDENTITIES_REVISION)?.unwrap_or_default())
 }
 
 /// Increments the revision, unless it is still 0 because no `IdentityChange` has ever been applied.
@@ -23,12 +23,7 @@ pub(super) fn load_revision(table: &dyn Table) -> Result<u64, TableError> {
 pub(super) fn bump_revision_if_used(txn: &mut ClusterTxn<'_>) -> Result<(), TableError> {
     match load_revision(txn.table)? {
         0 => Ok(()),
-        revision => rows::put(
-            txn.table,
-            Space::State,
-            keys::state(tag::IDENTITIES_REVISION),
-            &(revision + 1),
-        ),
+        revision => rows::put_singleton(txn.table, tag::IDENTITIES_REVISION, &(revision + 1)),
     }
 }
 
@@ -81,12 +76,7 @@ pub(super) fn apply_identity_change(
         let row = text.as_ref().map(|text| (name, text));
         txn.set_entry(ConfigKey::IamDocument(name.clone()), row.as_ref())?;
     }
-    rows::put(
-        txn.table,
-        Space::State,
-        keys::state(tag::IDENTITIES_REVISION),
-        &(revision + 1),
-    )?;
+    rows::put_singleton(txn.table, tag::IDENTITIES_REVISION, &(revision + 1))?;
     txn.bump_config_version()?;
     Ok(Ok(ClusterSuccess::Done))
 }

@@ -1,9 +1,9 @@
 //! The operators' settings for background jobs and maintenance.
 
 use super::ClusterTxn;
-use crate::state::keys::{self, tag};
+use crate::state::keys::tag;
 use crate::state::rows;
-use crate::table::{Space, Table, TableError};
+use crate::table::{Table, TableError};
 use tenfour_metadata_client::api::ClusterReply;
 use tenfour_metadata_client::api::cluster::ClusterSuccess;
 use tenfour_metadata_client::api::jobs::{JobChange, JobSettings};
@@ -14,15 +14,10 @@ pub(super) fn change(
 ) -> Result<ClusterReply, TableError> {
     let mut settings = load_job_settings(txn.table)?;
     settings.apply(change.clone());
-    rows::put(
-        txn.table,
-        Space::State,
-        keys::state(tag::JOB_SETTINGS),
-        &settings,
-    )?;
+    rows::put_singleton(txn.table, tag::JOB_SETTINGS, &settings)?;
     Ok(Ok(ClusterSuccess::Done))
 }
 
 pub fn load_job_settings(table: &dyn Table) -> Result<JobSettings, TableError> {
-    Ok(rows::get(table, Space::State, &keys::state(tag::JOB_SETTINGS))?.unwrap_or_default())
+    Ok(rows::get_singleton(table, tag::JOB_SETTINGS)?.unwrap_or_default())
 }

@@ -20,19 +20,14 @@ use tenfour_types::MetaGroupId;
 /// Returns the locations of metadata groups 1..n. `None` means that every replica hosts every
 /// group.
 pub fn load_locations(table: &dyn Table) -> Result<Option<GroupLocations>, TableError> {
-    rows::get(table, Space::State, &keys::state(tag::GROUP_LOCATIONS))
+    rows::get_singleton(table, tag::GROUP_LOCATIONS)
 }
 
 pub(super) fn save_locations(
     txn: &mut ClusterTxn<'_>,
     locations: &GroupLocations,
 ) -> Result<ClusterReply, TableError> {
-    rows::put(
-        txn.table,
-        Space::State,
-        keys::state(tag::GROUP_LOCATIONS),
-        locations,
-    )?;
+    rows::put_singleton(txn.table, tag::GROUP_LOCATIONS, locations)?;
     Ok(Ok(ClusterSuccess::Done))
 }
 
@@ -105,12 +100,7 @@ pub(super) fn inherit_parent_location(
         && let Some(location) = locations.groups.get(&parent_id).cloned()
     {
         locations.groups.insert(child_id, location);
-        rows::put(
-            txn.table,
-            Space::State,
-            keys::state(tag::GROUP_LOCATIONS),
-            &locations,
-        )?;
+        rows::put_singleton(txn.table, tag::GROUP_LOCATIONS, &locations)?;
     }
     Ok(())
 }

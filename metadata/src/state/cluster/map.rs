@@ -29,7 +29,7 @@ use tenfour_types::level::SHORTENED_STRIPES_LEVEL;
 use tenfour_types::{DiskId, Epoch, Level, PlacementGroupId, ShardIndex};
 
 pub(super) fn load(table: &dyn Table) -> Result<ClusterMap, TableError> {
-    Ok(rows::get(table, Space::State, &keys::state(tag::CLUSTER_MAP))?.unwrap_or_default())
+    Ok(rows::get_singleton(table, tag::CLUSTER_MAP)?.unwrap_or_default())
 }
 
 /// Whether all metadata replicas support moving slots gradually, over several epochs.
@@ -180,11 +180,6 @@ pub(super) fn publish_map(
         })?;
     }
     txn.append_fence(&Fence::Epoch(epoch))?;
-    rows::put(
-        txn.table,
-        Space::State,
-        keys::state(tag::CLUSTER_MAP),
-        &new_map,
-    )?;
+    rows::put_singleton(txn.table, tag::CLUSTER_MAP, &new_map)?;
     Ok(Ok(ClusterSuccess::Epoch(epoch)))
 }

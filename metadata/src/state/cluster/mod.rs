@@ -177,7 +177,7 @@ pub fn cluster_overview(table: &dyn Table) -> Result<ClusterOverview, TableError
 }
 
 pub fn cluster_level(table: &dyn Table) -> Result<Level, TableError> {
-    Ok(rows::get(table, Space::State, &keys::state(tag::FEATURE_LEVEL))?.unwrap_or_default())
+    Ok(rows::get_singleton(table, tag::FEATURE_LEVEL)?.unwrap_or_default())
 }
 
 pub fn cluster_map(table: &dyn Table) -> Result<Arc<ClusterMap>, TableError> {
@@ -385,12 +385,7 @@ impl<'a> ClusterTxn<'a> {
             cluster_id,
             initial_object_group_count: object_group_count,
         };
-        rows::put(
-            self.table,
-            Space::State,
-            keys::state(tag::CLUSTER_IDENTITY),
-            &identity,
-        )?;
+        rows::put_singleton(self.table, tag::CLUSTER_IDENTITY, &identity)?;
         self.append_fence(&Fence::KeySlotOwners(identity.initial_key_slot_owners()))?;
         self.changed_keys.insert(ConfigKey::KeySlots);
         if let Some(user) = root_user {
@@ -406,12 +401,7 @@ impl<'a> ClusterTxn<'a> {
         if level > self.cluster_feature_level {
             let was_tracking_entries = self.tracks_config_entries();
             self.cluster_feature_level = level;
-            rows::put(
-                self.table,
-                Space::State,
-                keys::state(tag::FEATURE_LEVEL),
-                &level,
-            )?;
+            rows::put_singleton(self.table, tag::FEATURE_LEVEL, &level)?;
             if self.tracks_config_entries() && !was_tracking_entries {
                 self.init_entry_count()?;
                 buckets::index_and_count_all(self)?;
@@ -428,12 +418,7 @@ impl<'a> ClusterTxn<'a> {
     /// request from heartbeat responses.
     fn request_scrub(&mut self) -> Result<ClusterReply, TableError> {
         let request_number = load_scrub_request_number(self.table)? + 1;
-        rows::put(
-            self.table,
-            Space::State,
-            keys::state(tag::LAST_SCRUB_REQUEST),
-            &request_number,
-        )?;
+        rows::put_singleton(self.table, tag::LAST_SCRUB_REQUEST, &request_number)?;
         Ok(Ok(ClusterSuccess::ScrubRequestNumber(request_number)))
     }
 
@@ -537,7 +522,7 @@ impl<'a> ClusterTxn<'a> {
 }
 
 fn load_scrub_request_number(table: &dyn Table) -> Result<u64, TableError> {
-    Ok(rows::get(table, Space::State, &keys::state(tag::LAST_SCRUB_REQUEST))?.unwrap_or(0))
+    Ok(rows::get_singleton(table, tag::LAST_SCRUB_REQUEST)?.unwrap_or(0))
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -548,7 +533,7 @@ struct ClusterIdentity {
 
 impl ClusterIdentity {
     fn load(table: &dyn Table) -> Result<Option<Self>, TableError> {
-        rows::get(table, Space::State, &keys::state(tag::CLUSTER_IDENTITY))
+        rows::get_singleton(table, tag::CLUSTER_IDENTITY)
     }
     /// Returns the initial owner group of each key slot. A key slot is a hash partition of the
     /// object keys. The slots are assigned round-robin.
@@ -572,10 +557,10 @@ struct ClusterCounters {
 
 impl ClusterCounters {
     fn load(table: &dyn Table) -> Result<Self, TableError> {
-        Ok(rows::get(table, Space::State, &keys::state(tag::COUNTERS))?.unwrap_or_default())
+        Ok(rows::get_singleton(table, tag::COUNTERS)?.unwrap_or_default())
     }
     fn save(self, table: &mut dyn TableMut) -> Result<(), TableError> {
-        rows::put(table, Space::State, keys::state(tag::COUNTERS), &self)
+        rows::put_singleton(table, tag::COUNTERS, &self)
     }
 }
 

@@ -61,10 +61,9 @@ pub fn prepare_restored_state(
         backup_catalog.last_started_number += BACKUP_NUMBER_GAP;
     }
     backups::save_backup_catalog(table, &backup_catalog)?;
-    rows::put(
+    rows::put_singleton(
         table,
-        Space::State,
-        keys::state(tag::LAST_BACKUP_BEFORE_RESTORE),
+        tag::LAST_BACKUP_BEFORE_RESTORE,
         &backup_catalog.last_started_number,
     )?;
 
@@ -94,19 +93,14 @@ pub fn prepare_restored_state(
     txn.bump_config_version()?;
     // Nodes remember the number of the last scrub request that they served, so skip past it.
     let scrub_request_number = skip_ahead(load_scrub_request_number(txn.table)?);
-    rows::put(
-        txn.table,
-        Space::State,
-        keys::state(tag::LAST_SCRUB_REQUEST),
-        &scrub_request_number,
-    )?;
+    rows::put_singleton(txn.table, tag::LAST_SCRUB_REQUEST, &scrub_request_number)?;
     record_disk_replacements(&mut txn, &used_ids.disks)?;
     let mut map = map::load(txn.table)?;
     map.epoch = Epoch(skip_ahead(map.epoch.0));
     txn.append_fence(&tenfour_metadata_client::api::index::Fence::Epoch(
         map.epoch,
     ))?;
-    rows::put(txn.table, Space::State, keys::state(tag::CLUSTER_MAP), &map)?;
+    rows::put_singleton(txn.table, tag::CLUSTER_MAP, &map)?;
     let counters = txn.counters;
     counters.save(txn.table)
 }

@@ -168,7 +168,7 @@ pub(super) fn apply_settings_change(
 /// Returns the cluster time last sent to the other metadata groups, in milliseconds since the Unix
 /// epoch, or 0 if it was never set.
 pub(super) fn cluster_time_ms(table: &dyn Table) -> Result<u64, TableError> {
-    Ok(rows::get(table, Space::State, &keys::state(tag::CLUSTER_TIME))?.unwrap_or(0))
+    Ok(rows::get_singleton(table, tag::CLUSTER_TIME)?.unwrap_or(0))
 }
 
 /// Advances the cluster time and sends it to every other metadata group.
@@ -177,12 +177,7 @@ pub(super) fn advance_cluster_time(
     now_ms: u64,
 ) -> Result<ClusterReply, TableError> {
     if now_ms > cluster_time_ms(txn.table)? {
-        rows::put(
-            txn.table,
-            Space::State,
-            keys::state(tag::CLUSTER_TIME),
-            &now_ms,
-        )?;
+        rows::put_singleton(txn.table, tag::CLUSTER_TIME, &now_ms)?;
         txn.append_fence(&Fence::Time(now_ms))?;
     }
     Ok(Ok(ClusterSuccess::Done))

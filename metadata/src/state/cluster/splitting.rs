@@ -42,9 +42,7 @@ struct SplitRow {
 }
 
 fn load_slot_assignment(table: &dyn Table) -> Result<KeySlotAssignment, TableError> {
-    if let Some(assignment) =
-        rows::get(table, Space::State, &keys::state(tag::KEY_SLOT_ASSIGNMENT))?
-    {
+    if let Some(assignment) = rows::get_singleton(table, tag::KEY_SLOT_ASSIGNMENT)? {
         return Ok(assignment);
     }
     let key_slot_owners = ClusterIdentity::load(table)?
@@ -84,23 +82,17 @@ pub(super) fn any_group_was_split(table: &dyn Table) -> Result<bool, TableError>
 }
 
 fn load_split_row(table: &dyn Table) -> Result<Option<SplitRow>, TableError> {
-    rows::get(table, Space::State, &keys::state(tag::PENDING_SPLIT))
+    rows::get_singleton(table, tag::PENDING_SPLIT)
 }
 
 fn save_split_row(txn: &mut ClusterTxn<'_>, row: &SplitRow) -> Result<ClusterReply, TableError> {
-    rows::put(
-        txn.table,
-        Space::State,
-        keys::state(tag::PENDING_SPLIT),
-        row,
-    )?;
+    rows::put_singleton(txn.table, tag::PENDING_SPLIT, row)?;
     Ok(Ok(ClusterSuccess::Done))
 }
 
 /// Returns the split in progress and the threshold for automatic splits.
 pub fn load_split_status(table: &dyn Table) -> Result<SplitStatus, TableError> {
-    let configured_split_threshold: Option<u64> =
-        rows::get(table, Space::State, &keys::state(tag::SPLIT_THRESHOLD))?;
+    let configured_split_threshold: Option<u64> = rows::get_singleton(table, tag::SPLIT_THRESHOLD)?;
     let split_threshold_objects =
         Some(configured_split_threshold.unwrap_or(SPLIT_THRESHOLD_OBJECTS_DEFAULT))
             .filter(|limit| *limit > 0);
@@ -301,12 +293,9 @@ pub(super) fn set_split_threshold(
     threshold_objects: Option<u64>,
 ) -> Result<ClusterReply, TableError> {
     match threshold_objects {
-        Some(threshold_objects) => rows::put(
-            txn.table,
-            Space::State,
-            keys::state(tag::SPLIT_THRESHOLD),
-            &threshold_objects,
-        )?,
+        Some(threshold_objects) => {
+            rows::put_singleton(txn.table, tag::SPLIT_THRESHOLD, &threshold_objects)?
+        }
         None => txn
             .table
             .remove(Space::State, &keys::state(tag::SPLIT_THRESHOLD)),

@@ -40,12 +40,7 @@ impl CacheReleaseHead {
         let mut head = old_head.clone().unwrap_or_default();
         change(&mut head);
         if old_head.as_ref() != Some(&head) {
-            rows::put(
-                table,
-                Space::State,
-                keys::state(tag::CACHE_RELEASE_HEAD),
-                &head,
-            )?;
+            rows::put_singleton(table, tag::CACHE_RELEASE_HEAD, &head)?;
         }
         Ok(head)
     }

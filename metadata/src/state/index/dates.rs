@@ -7,16 +7,16 @@
 //! Cluster time is the time that a majority of the storage nodes' clocks have reached. It is set
 //! only if some bucket needs it. While it is unset, timestamps are left unchanged.
 
-use crate::state::keys::{self, tag};
+use crate::state::keys::tag;
 use crate::state::rows;
-use crate::table::{Space, Table, TableError};
+use crate::table::{Table, TableError};
 use std::borrow::Cow;
 use tenfour_metadata_client::api::index::{IndexCommand, NewVersion};
 use tenfour_types::Retention;
 
 /// Returns the cluster time in milliseconds since the Unix epoch, or 0 if it was never set.
 pub(super) fn load_cluster_time_ms(table: &dyn Table) -> Result<u64, TableError> {
-    Ok(rows::get(table, Space::State, &keys::state(tag::OBJECT_GROUP_TIME))?.unwrap_or(0))
+    Ok(rows::get_singleton(table, tag::OBJECT_GROUP_TIME)?.unwrap_or(0))
 }
 
 /// Raises the command's timestamp to `cluster_time_ms` if the timestamp is earlier than that.

@@ -35,15 +35,10 @@ struct EventOutbox {
 
 impl EventOutbox {
     fn load(table: &dyn Table) -> Result<Self, TableError> {
-        Ok(rows::get(table, Space::State, &keys::state(tag::EVENT_OUTBOX))?.unwrap_or_default())
+        Ok(rows::get_singleton(table, tag::EVENT_OUTBOX)?.unwrap_or_default())
     }
     fn save(&self, txn: &mut ObjectGroupTxn<'_>) -> Result<(), TableError> {
-        rows::put(
-            txn.table,
-            Space::State,
-            keys::state(tag::EVENT_OUTBOX),
-            self,
-        )
+        rows::put_singleton(txn.table, tag::EVENT_OUTBOX, self)
     }
 }
 
@@ -164,7 +159,7 @@ pub(super) fn clear_pending_events(table: &mut dyn TableMut) -> Result<(), Table
             next_event_number,
             backlogs_by_target: BTreeMap::new(),
         };
-        rows::put(table, Space::State, keys::state(tag::EVENT_OUTBOX), &outbox)?;
+        rows::put_singleton(table, tag::EVENT_OUTBOX, &outbox)?;
     }
     Ok(())
 }

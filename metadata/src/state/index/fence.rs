@@ -159,10 +159,9 @@ pub(super) fn apply(
         }
         Fence::Time(now_ms) => {
             let stored_time_ms = dates::load_cluster_time_ms(txn.table)?;
-            rows::put(
+            rows::put_singleton(
                 txn.table,
-                Space::State,
-                keys::state(tag::OBJECT_GROUP_TIME),
+                tag::OBJECT_GROUP_TIME,
                 &stored_time_ms.max(*now_ms),
             )?;
         }

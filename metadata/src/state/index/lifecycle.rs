@@ -1,14 +1,14 @@
 //! Progress of the scan that applies S3 lifecycle rules to a metadata group's objects. A gateway
 //! runs the scan. The progress is stored in the group, so that another gateway can resume it.
 
-use crate::state::keys::{self, tag};
+use crate::state::keys::tag;
 use crate::state::rows;
-use crate::table::{Space, Table, TableError, TableMut};
+use crate::table::{Table, TableError, TableMut};
 use tenfour_metadata_client::api::index::{IndexReply, IndexSuccess, LifecycleScanProgress};
 
 /// Returns the last recorded progress of the latest lifecycle scan.
 pub(super) fn load_progress(table: &dyn Table) -> Result<LifecycleScanProgress, TableError> {
-    Ok(rows::get(table, Space::State, &keys::state(tag::LIFECYCLE_PROGRESS))?.unwrap_or_default())
+    Ok(rows::get_singleton(table, tag::LIFECYCLE_PROGRESS)?.unwrap_or_default())
 }
 
 /// Stores `progress`, unless the stored progress is already at least as far.
@@ -17,12 +17,7 @@ pub(super) fn record_progress(
     progress: &LifecycleScanProgress,
 ) -> Result<IndexReply, TableError> {
     if *progress > load_progress(table)? {
-        rows::put(
-            table,
-            Space::State,
-            keys::state(tag::LIFECYCLE_PROGRESS),
-            progress,
-        )?;
+        rows::put_singleton(table, tag::LIFECYCLE_PROGRESS, progress)?;
     }
     Ok(Ok(IndexSuccess::Done))
 }

@@ -48,11 +48,7 @@ fn selectors_of(row: &StripeRow) -> Vec<StripeSelector> {
 /// Returns how far the index has been built: `None` if building has not started, `Some(None)` if it
 /// is complete, and otherwise the last stripe indexed.
 fn load_backfill_progress(table: &dyn Table) -> Result<Option<Option<StripeId>>, TableError> {
-    rows::get(
-        table,
-        Space::State,
-        &keys::state(tag::STRIPE_INDEX_PROGRESS),
-    )
+    rows::get_singleton(table, tag::STRIPE_INDEX_PROGRESS)
 }
 
 /// Whether stripes can be queried by selector.
@@ -139,12 +135,7 @@ pub(super) fn backfill_next_batch(
         .last()
         .map(|row| row.id)
         .filter(|_| stripe_rows.len() == limit);
-    rows::put(
-        txn.table,
-        Space::State,
-        keys::state(tag::STRIPE_INDEX_PROGRESS),
-        &new_last_indexed_id,
-    )?;
+    rows::put_singleton(txn.table, tag::STRIPE_INDEX_PROGRESS, &new_last_indexed_id)?;
     for row in &stripe_rows {
         update_stripe_index(txn.table, None, Some(row))?;
     }

@@ -6,9 +6,9 @@
 //! once counting is complete. Nothing is stored before the first `CountShapes` command. That
 //! command is never sent in large clusters.
 
-use crate::state::keys::{self, tag};
+use crate::state::keys::tag;
 use crate::state::rows;
-use crate::table::{Space, Table, TableError, TableMut};
+use crate::table::{Table, TableError, TableMut};
 use serde::{Deserialize, Serialize};
 use tenfour_metadata_client::api::index::{IndexReply, IndexSuccess, STRIPES_MAX, ShapeCounts};
 use tenfour_types::{StripeId, StripeRow};
@@ -25,11 +25,11 @@ struct ShapeCounter {
 
 impl ShapeCounter {
     fn load(table: &dyn Table) -> Result<Self, TableError> {
-        Ok(rows::get(table, Space::State, &keys::state(tag::SHAPE_COUNTS))?.unwrap_or_default())
+        Ok(rows::get_singleton(table, tag::SHAPE_COUNTS)?.unwrap_or_default())
     }
 
     fn save(&self, table: &mut dyn TableMut) -> Result<(), TableError> {
-        rows::put(table, Space::State, keys::state(tag::SHAPE_COUNTS), self)
+        rows::put_singleton(table, tag::SHAPE_COUNTS, self)
     }
 
     /// Counts up to `limit` more rows.

@@ -89,7 +89,7 @@ pub(super) fn ownership_filter(table: &dyn Table) -> Result<Option<KeySlotMap>, 
 
 /// Returns the config version of the last split that this group knows of; 0 before the first split.
 pub(super) fn last_split_version(table: &dyn Table) -> Result<ConfigVersion, TableError> {
-    Ok(rows::get(table, Space::State, &keys::state(tag::LAST_SPLIT_VERSION))?.unwrap_or_default())
+    Ok(rows::get_singleton(table, tag::LAST_SPLIT_VERSION)?.unwrap_or_default())
 }
 
 /// Whether this group may hold rows of stripes that were created in `origin_group_id`. It may if
@@ -105,7 +105,7 @@ pub(super) fn may_hold_stripes_of(
 
 /// Returns the metadata groups from which this one was split, directly or indirectly.
 pub(super) fn load_ancestor_group_ids(table: &dyn Table) -> Result<Vec<MetaGroupId>, TableError> {
-    Ok(rows::get(table, Space::State, &keys::state(tag::ANCESTOR_GROUPS))?.unwrap_or_default())
+    Ok(rows::get_singleton(table, tag::ANCESTOR_GROUPS)?.unwrap_or_default())
 }
 
 /// Keys that a pending split will move out of the group.
@@ -119,7 +119,7 @@ pub(super) struct LeavingKeys {
 
 impl LeavingKeys {
     pub(super) fn load(table: &dyn Table) -> Result<Option<Self>, TableError> {
-        rows::get(table, Space::State, &keys::state(tag::LEAVING_KEYS))
+        rows::get_singleton(table, tag::LEAVING_KEYS)
     }
 
     /// Whether the split moves this key.

@@ -52,12 +52,7 @@ pub(super) fn start(
         child_id,
         key_slots: leaving_key_slots.to_vec(),
     };
-    rows::put(
-        txn.table,
-        Space::State,
-        keys::state(tag::LEAVING_KEYS),
-        &leaving_keys,
-    )?;
+    rows::put_singleton(txn.table, tag::LEAVING_KEYS, &leaving_keys)?;
     leaving::start_backfill(txn.table)
 }
 
@@ -95,12 +90,7 @@ pub(super) fn apply_split(
         .filter(|slot| was_owned(*slot) != new_slot_map.owns_slot(*slot))
         .collect();
     new_slot_map.save(txn.table);
-    rows::put(
-        txn.table,
-        Space::State,
-        keys::state(tag::LAST_SPLIT_VERSION),
-        &split_version,
-    )?;
+    rows::put_singleton(txn.table, tag::LAST_SPLIT_VERSION, &split_version)?;
     txn.head.config_version = txn.head.config_version.max(split_version);
     if changed_slots.is_empty() {
         return Ok(());
@@ -121,10 +111,9 @@ pub(super) fn apply_split(
     }
     txn.table
         .remove(Space::State, &keys::state(tag::LEAVING_KEYS));
-    rows::put(
+    rows::put_singleton(
         txn.table,
-        Space::State,
-        keys::state(tag::TRIM_PROGRESS),
+        tag::TRIM_PROGRESS,
         &TrimProgress::Versions(Vec::new()),
     )?;
     rows::put(
@@ -147,12 +136,7 @@ pub fn convert_to_child_tables(
     }
     let mut ancestor_group_ids = slots::load_ancestor_group_ids(table)?;
     ancestor_group_ids.push(head.group_id);
-    rows::put(
-        table,
-        Space::State,
-        keys::state(tag::ANCESTOR_GROUPS),
-        &ancestor_group_ids,
-    )?;
+    rows::put_singleton(table, tag::ANCESTOR_GROUPS, &ancestor_group_ids)?;
     GroupHead {
         group_id: child_id,
         ..head
@@ -211,8 +195,7 @@ pub(super) fn trim_next_batch(
     limit: u32,
 ) -> Result<IndexReply, TableError> {
     let limit = (limit as usize).clamp(1, STRIPES_MAX);
-    let progress: Option<TrimProgress> =
-        rows::get(txn.table, Space::State, &keys::state(tag::TRIM_PROGRESS))?;
+    let progress: Option<TrimProgress> = rows::get_singleton(txn.table, tag::TRIM_PROGRESS)?;
     let owned_key_slots = slots::ownership_filter(txn.table)?;
     let (Some(progress), Some(owned_key_slots)) = (progress, owned_key_slots) else {
         return Ok(Ok(IndexSuccess::Done));
@@ -226,12 +209,7 @@ pub(super) fn trim_next_batch(
         }
     };
     match next_progress {
-        Some(next_progress) => rows::put(
-            txn.table,
-            Space::State,
-            keys::state(tag::TRIM_PROGRESS),
-            &next_progress,
-        )?,
+        Some(next_progress) => rows::put_singleton(txn.table, tag::TRIM_PROGRESS, &next_progress)?,
         None => {
             txn.table
                 .remove(Space::State, &keys::state(tag::TRIM_PROGRESS));

@@ -63,7 +63,7 @@ fn load_backfill_progress_row(
     table: &dyn Table,
     row_tag: u8,
 ) -> Result<Option<UsageBackfillProgress>, TableError> {
-    rows::get(table, Space::State, &keys::state(row_tag))
+    rows::get_singleton(table, row_tag)
 }
 
 /// Returns each bucket's usage, from the state rows whose key starts with `row_tag`. `tag::USAGE`
@@ -322,12 +322,7 @@ pub(super) fn backfill_next_batch(
     for (bucket, usage) in batch_usage {
         adjust_usage(txn.table, bucket, Usage::default(), usage)?;
     }
-    rows::put(
-        txn.table,
-        Space::State,
-        keys::state(tag::USAGE_BACKFILL_PROGRESS),
-        &new_progress,
-    )?;
+    rows::put_singleton(txn.table, tag::USAGE_BACKFILL_PROGRESS, &new_progress)?;
     Ok(Ok(IndexSuccess::Done))
 }
 

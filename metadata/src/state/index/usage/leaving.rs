@@ -33,10 +33,9 @@ pub(in crate::state::index) fn is_backfill_complete(table: &dyn Table) -> Result
 /// Starts counting the usage of the leaving keys, from zero.
 pub(in crate::state::index) fn start_backfill(table: &mut dyn TableMut) -> Result<(), TableError> {
     clear_leaving_usage(table)?;
-    rows::put(
+    rows::put_singleton(
         table,
-        Space::State,
-        keys::state(tag::LEAVING_BACKFILL_PROGRESS),
+        tag::LEAVING_BACKFILL_PROGRESS,
         &UsageBackfillProgress::Versions(Vec::new()),
     )
 }
@@ -179,12 +178,7 @@ pub(in crate::state::index) fn backfill_next_batch(
     for (bucket, usage) in batch_usage {
         adjust_leaving_usage(txn.table, bucket, Usage::default(), usage)?;
     }
-    rows::put(
-        txn.table,
-        Space::State,
-        keys::state(tag::LEAVING_BACKFILL_PROGRESS),
-        &new_progress,
-    )?;
+    rows::put_singleton(txn.table, tag::LEAVING_BACKFILL_PROGRESS, &new_progress)?;
     Ok(Ok(IndexSuccess::Done))
 }
 
@@ -286,10 +280,9 @@ pub(in crate::state::index) fn restart_usage_backfill(
             },
         )?;
     }
-    rows::put(
+    rows::put_singleton(
         table,
-        Space::State,
-        keys::state(tag::USAGE_BACKFILL_PROGRESS),
+        tag::USAGE_BACKFILL_PROGRESS,
         &UsageBackfillProgress::Versions(Vec::new()),
     )
 }
