@@ -38,8 +38,7 @@ use tenfour_placement::ClusterMap;
 use tenfour_rdma::{Buffer, Frozen, Grant};
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::limits::{CRC_BLOCK_BYTES, TOTAL_SHARDS};
-use tenfour_types::record::shard_digest;
-use tenfour_types::shard_service::{ShardChecksums, ShardError, ShardRef};
+use tenfour_types::shard_service::{ShardChecksums, ShardError};
 use tenfour_types::{DiskId, Epoch, ShardIndex, StripeRow};
 use tokio::time::{Instant, sleep_until};
 
@@ -384,7 +383,7 @@ impl Gather {
         let epoch_and_feature_level = (epoch, self.gateway_state.metadata.level());
         let send_result = link.send_fetch(
             self.user_flow.node_flow(),
-            self.shard_ref(shard_index, disk),
+            self.stripe_row.shard_ref(shard_index, disk),
             epoch_and_feature_level,
             range,
             buffer,
@@ -393,15 +392,6 @@ impl Gather {
         );
         // A request that was not sent gets no response, so remove its entry.
         send_result.inspect_err(|_| self.sent_fetches.truncate(fetch_index))
-    }
-
-    fn shard_ref(&self, shard_index: ShardIndex, disk: DiskId) -> ShardRef {
-        ShardRef {
-            stripe: self.stripe_row.id,
-            index: shard_index,
-            disk,
-            digest: self.stripe_row.digests[shard_index.get()],
-        }
     }
 
     /// Returns whether a fetch is outstanding and its shard is neither late nor failed.
@@ -472,7 +462,7 @@ impl Gather {
                     if let (Err(_), Some(node)) = (&verify_result, self.map.node_of(disk)) {
                         self.gateway_state
                             .nodes
-                            .request_recheck(node, self.shard_ref(shard_index, disk));
+                            .request_recheck(node, self.stripe_row.shard_ref(shard_index, disk));
                     }
                     verify_result
                 }
@@ -564,14 +554,8 @@ fn are_blocks_intact(
     blocks: &[u8],
     checksum_table: &ShardChecksums,
 ) -> bool {
-    let digest = shard_digest(
-        stripe_row.id,
-        shard_index,
-        checksum_table.payload_bytes,
-        &checksum_table.block_sums,
-    );
-    let table_matches_row = checksum_table.payload_bytes as usize == stripe_row.shard_bytes()
-        && Some(&digest) == stripe_row.digests.get(shard_index.get());
+    let table_matches_row =
+        checksum_table.belong_to(stripe_row.shard_key(shard_index), stripe_row.shard_bytes());
     let blocks_match_table =
         verify_blocks(blocks, offset / CRC_BLOCK_BYTES, &checksum_table.block_sums).is_ok();
     (table_matches_row && blocks_match_table) || is_planted(Bug::DigestIgnored)

@@ -25,12 +25,7 @@ impl Gateway {
         for (stripe_position, stripe_row) in stripe_rows.iter().enumerate() {
             for shard_index in stripe_row.shards() {
                 for disk in map.shard_locations(stripe_row, shard_index) {
-                    let shard = ShardRef {
-                        stripe: stripe_row.id,
-                        index: shard_index,
-                        disk,
-                        digest: stripe_row.digests[shard_index.get()],
-                    };
+                    let shard = stripe_row.shard_ref(shard_index, disk);
                     if let Some(node) = map.node_of(disk) {
                         shards_by_node
                             .entry(node)

@@ -4,7 +4,7 @@
 //! running and waiting for the metadata service, the disk is read through the node.
 //!
 //! A backup consists of encrypted *chunks*, each stored as one erasure-coded stripe. A chunk stays
-//! readable with up to four of its shards missing. A *copy* is one shard as stored on one disk.
+//! readable with up to four of its shards missing.
 //!
 //! The `lease` field of a stripe id normally identifies the lease of the gateway that wrote the
 //! stripe. In a backup's stripes, that field holds the backup number instead.
@@ -402,8 +402,9 @@ fn iter_copies_from(
                     );
                     CopyPage::default()
                 });
-            (page_copies, cursor, is_last_page) =
-                (copies.into_iter(), next_cursor, next_cursor.is_none());
+            page_copies = copies.into_iter();
+            cursor = next_cursor;
+            is_last_page = next_cursor.is_none();
         }
     })
 }
@@ -416,26 +417,13 @@ fn non_backup_shards(source: &dyn RecoverySource) -> impl Iterator<Item = Stored
         StripeId::from_bytes([0; StripeId::BYTES]),
         COPIES_PER_PAGE,
     );
-    let shards = copies.map(
-        move |StoredCopy {
-                  key:
-                      ShardKey {
-                          stripe,
-                          index: shard_index,
-                          digest,
-                      },
-                  record_bytes,
-                  ..
-              }| {
-            StoredShard {
-                stripe,
-                shard_index,
-                digest,
-                disk,
-                bytes: record_bytes as u32,
-            }
-        },
-    );
+    let shards = copies.map(move |copy| StoredShard {
+        stripe: copy.key.stripe,
+        shard_index: copy.key.index,
+        digest: copy.key.digest,
+        disk,
+        bytes: copy.record_bytes as u32,
+    });
     shards.take_while(|shard| !shard.stripe.is_backup())
 }
 

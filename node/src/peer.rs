@@ -1,8 +1,6 @@
 //! A connection for fetching shards from another node.
 //!
-//! For each request, this node creates a *grant*, which temporarily permits the other node to write
-//! into one local buffer. That node then sends the shard with an RDMA WRITE. *Sealing* a grant
-//! revokes it and returns the buffer.
+//! For each request, this node grants a buffer, into which the other node RDMA-WRITEs the shard.
 //!
 //! Invariants:
 //!
@@ -16,15 +14,18 @@ use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
+use tenfour_erasure::verify_blocks;
+use tenfour_metadata_client::jobs::BackgroundTask;
 use tenfour_placement::ClusterMap;
 use tenfour_rdma::{
     Buffer, ConnectError, ConnectOptions, Connection, Domain, DomainConfig, Endpoint, OpenError,
     Received, Remote, all_and_optional_providers,
 };
-use tenfour_types::shard_service::{FromNode, Hello, ShardChecksums, ShardError, ToNode};
-use tenfour_types::{NodeId, Scaled, Wire};
+use tenfour_types::shard_service::{
+    FromNode, Hello, ShardChecksums, ShardError, ShardKey, ShardRef, ToNode,
+};
+use tenfour_types::{Epoch, NodeId, Scaled, Wire};
 use tokio::sync::oneshot;
-use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 /// Timeout for establishing the connection. Waiting for the other node's first message then has a
@@ -60,11 +61,21 @@ pub(crate) enum PeerError {
     UnexpectedMessage,
 }
 
+/// Selects which data is verified against its checksums.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum VerifyMode {
+    /// Verify only the reconstructed result. On a mismatch, the ten inputs are read again and each
+    /// is verified.
+    ResultOnly,
+    /// Verify each shard before use.
+    EachShard,
+}
+
 pub(crate) struct Peer {
     node_id: NodeId,
     connection: Connection,
     pending_requests: Arc<Mutex<PendingRequests>>,
-    receiver_task: JoinHandle<()>,
+    _receiver_task: BackgroundTask,
 }
 
 #[derive(Default)]
@@ -105,7 +116,7 @@ impl Peer {
             last_request_id: 0,
             response_senders: Some(HashMap::new()),
         }));
-        let receiver_task = tokio::spawn(receive_responses(
+        let receiver_task = BackgroundTask::spawn(receive_responses(
             connection.clone(),
             Arc::clone(&pending_requests),
         ));
@@ -113,7 +124,7 @@ impl Peer {
             node_id,
             connection,
             pending_requests,
-            receiver_task,
+            _receiver_task: receiver_task,
         })
     }
 
@@ -123,6 +134,46 @@ impl Peer {
 
     pub(crate) fn is_alive(&self) -> bool {
         self.pending_requests.lock().response_senders.is_some()
+    }
+
+    /// Fetches a stored shard into `range` of `buffer`, and verifies it. Returns the buffer, and
+    /// the shard's checksums unless verification failed.
+    ///
+    /// The other node verifies the payload too, unless `unverified_at_epoch` is set.
+    pub(crate) async fn fetch_shard(
+        &self,
+        shard: ShardRef,
+        buffer: Buffer,
+        range: Range<usize>,
+        unverified_at_epoch: Option<Epoch>,
+        verify_mode: VerifyMode,
+    ) -> Result<(Buffer, Option<ShardChecksums>), FetchError> {
+        let bytes = range.len() as u32;
+        let make_request = |request_id, destination| match unverified_at_epoch {
+            Some(epoch) => ToNode::FetchUnverified {
+                epoch,
+                request_id,
+                shard,
+                offset: 0,
+                bytes,
+                destination,
+            },
+            None => ToNode::Fetch {
+                request_id,
+                shard,
+                offset: 0,
+                bytes,
+                destination,
+            },
+        };
+        let (buffer, checksums) = self
+            .fetch(buffer, range.clone(), RESPONSE_TIMEOUT, make_request)
+            .await?;
+        let payload = buffer.get(range).ok_or(FetchError::WrongShard)?;
+        let is_intact = checksums.belong_to(ShardKey::from(&shard), payload.len())
+            && (verify_mode == VerifyMode::ResultOnly
+                || verify_blocks(payload, 0, &checksums.block_sums).is_ok());
+        Ok((buffer, is_intact.then_some(checksums)))
     }
 
     /// Fetches a shard's whole payload into `range` of `buffer`. Returns the buffer and the shard's
@@ -241,12 +292,6 @@ pub(crate) async fn connect_to_node(
         }
     }
     Err(failures.join("; "))
-}
-
-impl Drop for Peer {
-    fn drop(&mut self) {
-        self.receiver_task.abort();
-    }
 }
 
 /// Dispatches responses until the connection ends, or the node sends an unexpected message.

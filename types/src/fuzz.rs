@@ -177,7 +177,7 @@ mod tests {
     use super::replay::replay;
     use super::*;
     use crate::shard_service::{
-        CopyKey, DiskStatus, ShardChecksums, ShardCopyPage, ShardError, ShardRef,
+        DiskStatus, ShardChecksums, ShardCopyPage, ShardError, ShardKey, ShardRef,
     };
     use crate::{
         Body, Checksum, ChecksumKind, ClusterId, CommandId, Digest, DiskId, ETag, Epoch, Extent,
@@ -286,7 +286,7 @@ mod tests {
             digest,
             ..
         } = sample_shard(13);
-        let copy_key = CopyKey {
+        let copy_key = ShardKey {
             stripe,
             index,
             digest,

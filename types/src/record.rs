@@ -31,6 +31,7 @@ use crate::codec::{DecodeError, FieldReader};
 use crate::limits::{
     CRC_BLOCK_BYTES, CRC_BLOCKS_MAX, RECORD_ALIGN_BYTES, SHARD_ALIGN_BYTES, SHARD_BYTES_MAX,
 };
+use crate::shard::ShardKey;
 use crate::{Digest, DiskId, Epoch, ShardIndex, StripeId};
 
 /// Length of the [`RecordStamp`], which the storing node writes at the start of a record.
@@ -103,6 +104,16 @@ pub fn shard_digest(
         hasher.update(&crc.to_le_bytes());
     }
     Digest::finalize(&hasher)
+}
+
+impl From<&ShardHeader> for ShardKey {
+    fn from(header: &ShardHeader) -> Self {
+        Self {
+            stripe: header.stripe,
+            index: header.index,
+            digest: header.digest,
+        }
+    }
 }
 
 impl ShardHeader {

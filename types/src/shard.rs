@@ -15,6 +15,53 @@ pub struct ShardRef {
     pub digest: Digest,
 }
 
+/// Identifies a shard among those stored on one disk.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
+pub struct ShardKey {
+    pub stripe: StripeId,
+    /// The shard's position among the 14 shards of its stripe.
+    pub index: ShardIndex,
+    pub digest: Digest,
+}
+
+impl ShardKey {
+    /// Length of [`ShardKey::to_bytes`].
+    pub const BYTES: usize = 33;
+
+    /// Encodes the stripe id, shard index and digest, in that order, so that encoded keys sort by
+    /// stripe.
+    pub fn to_bytes(self) -> [u8; Self::BYTES] {
+        let mut out = [0; Self::BYTES];
+        let (stripe, rest) = out.split_at_mut(StripeId::BYTES);
+        let (index, digest) = rest.split_at_mut(1);
+        stripe.copy_from_slice(&self.stripe.to_bytes());
+        index.fill(u8::from(self.index));
+        digest.copy_from_slice(&self.digest.0);
+        out
+    }
+
+    /// The inverse of [`ShardKey::to_bytes`].
+    pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
+        let (stripe, rest) = bytes.split_first_chunk()?;
+        let (index, rest) = rest.split_first()?;
+        Some(Self {
+            stripe: StripeId::from_bytes(*stripe),
+            index: ShardIndex::new(usize::from(*index))?,
+            digest: Digest(*rest.first_chunk()?),
+        })
+    }
+}
+
+impl From<&ShardRef> for ShardKey {
+    fn from(shard: &ShardRef) -> Self {
+        Self {
+            stripe: shard.stripe,
+            index: shard.index,
+            digest: shard.digest,
+        }
+    }
+}
+
 /// Why a shard could not be stored or fetched.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
 pub enum ShardError {

@@ -31,13 +31,11 @@
 //! direction must fit into one RDMA SEND (16 KiB). The client can write only to the slots that it
 //! was granted.
 
-pub use crate::shard::{ShardError, ShardRef};
+pub use crate::shard::{ShardError, ShardKey, ShardRef};
 
 use crate::direct::{ChunkDelivery, DeliveryError, DirectReadSupport};
-use crate::{
-    ClusterId, Digest, DiskId, Epoch, HostPort, NodeId, Remote, ShardIndex, StripeId, StripeRow,
-    Wire,
-};
+use crate::record::shard_digest;
+use crate::{ClusterId, DiskId, Epoch, HostPort, NodeId, Remote, ShardIndex, StripeRow, Wire};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -179,7 +177,7 @@ pub enum ToNode {
         request_id: u32,
         disk: DiskId,
         /// Start after this key, or at the first copy if `None`.
-        after: Option<CopyKey>,
+        after: Option<ShardKey>,
         /// Maximum number of copies; capped at [`COPIES_PER_PAGE_MAX`].
         limit: u16,
     },
@@ -374,21 +372,13 @@ impl Wire for Topology {
     const NAME: &'static str = "cluster topology";
 }
 
-/// Identifies a shard copy on a disk. Copies are listed in the order of these keys.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct CopyKey {
-    pub stripe: StripeId,
-    pub index: ShardIndex,
-    pub digest: Digest,
-}
-
 /// One page of the list of shard copies on a disk.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ShardCopyPage {
     /// Keys in order, each with its shard's payload length. May be empty even if more pages follow.
-    pub entries: Vec<(CopyKey, u32)>,
+    pub entries: Vec<(ShardKey, u32)>,
     /// The `after` value for the next request. `None` on the last page.
-    pub next: Option<CopyKey>,
+    pub next: Option<ShardKey>,
 }
 
 /// The checksums against which a fetched range of a shard is verified.
@@ -398,6 +388,15 @@ pub struct ShardChecksums {
     pub payload_bytes: u32,
     /// CRC-64/NVME of each payload block.
     pub block_sums: Vec<u64>,
+}
+
+impl ShardChecksums {
+    /// Whether these are the checksums of the shard `key`, whose payload has `payload_bytes`.
+    pub fn belong_to(&self, key: ShardKey, payload_bytes: usize) -> bool {
+        self.payload_bytes as usize == payload_bytes
+            && shard_digest(key.stripe, key.index, self.payload_bytes, &self.block_sums)
+                == key.digest
+    }
 }
 
 /// The status of one disk, as `tenfour status` shows it.
@@ -422,7 +421,7 @@ pub struct DiskStatus {
 mod tests {
     use super::*;
     use crate::limits::DIGEST_BYTES;
-    use crate::{LeaseId, MetaGroupId};
+    use crate::{Digest, LeaseId, MetaGroupId, StripeId};
 
     #[test]
     fn largest_copy_page_fits_in_a_message() {
@@ -432,7 +431,7 @@ mod tests {
             counter: u64::MAX,
         };
         let index = ShardIndex::all().last().unwrap();
-        let copy_key = CopyKey {
+        let copy_key = ShardKey {
             stripe,
             index,
             digest: Digest([255; DIGEST_BYTES]),

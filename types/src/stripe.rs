@@ -2,6 +2,7 @@
 //! gives the locations and digests of the stripe's shards.
 
 use crate::limits::TOTAL_SHARDS;
+use crate::shard::{ShardKey, ShardRef};
 use crate::{Digest, DiskId, Epoch, PlacementGroupId, Shape, ShardIndex, StripeId, Wire};
 use serde::{Deserialize, Serialize};
 
@@ -67,6 +68,21 @@ impl StripeRow {
     /// Returns the indexes of the stored shards, in order.
     pub fn shards(&self) -> impl Iterator<Item = ShardIndex> + use<> {
         self.shape().shards()
+    }
+    pub fn shard_key(&self, index: ShardIndex) -> ShardKey {
+        ShardKey {
+            stripe: self.id,
+            index,
+            digest: self.digests[index.get()],
+        }
+    }
+    pub fn shard_ref(&self, index: ShardIndex, disk: DiskId) -> ShardRef {
+        ShardRef {
+            stripe: self.id,
+            index,
+            disk,
+            digest: self.digests[index.get()],
+        }
     }
     /// Returns the payload size of each shard.
     pub fn shard_bytes(&self) -> usize {

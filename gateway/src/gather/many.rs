@@ -178,12 +178,7 @@ fn plan_fetches<'a>(
             (health_view.is_ready(node, disk) && !map.is_lost(disk)).then(|| ShardFetch {
                 node,
                 stripe_row,
-                shard_ref: ShardRef {
-                    stripe: stripe_row.id,
-                    index: shard_index,
-                    disk,
-                    digest: stripe_row.digests[shard_index.get()],
-                },
+                shard_ref: stripe_row.shard_ref(shard_index, disk),
                 blocks: shard_range.block_range,
                 chunks: vec![RangeChunk {
                     output_position: (range_index, chunk_index),

@@ -181,12 +181,7 @@ impl ObjectReader {
                         .nodes
                         .link_or_wake(map.node_of(disk).filter(is_ready)?)?;
                     link.query_direct_read_support();
-                    let shard_ref = ShardRef {
-                        stripe: stripe_row.id,
-                        index: shard_index,
-                        disk,
-                        digest: stripe_row.digests[shard_index.get()],
-                    };
+                    let shard_ref = stripe_row.shard_ref(shard_index, disk);
                     Some((link, shard_ref))
                 })
         };

@@ -4,7 +4,7 @@
 //! Each node stores a *topology*, which lists the addresses of all nodes and metadata replicas. The
 //! nodes from which the search starts are called *seeds*.
 
-use super::nodes::{NodeAddress, open_domain_for_nodes};
+use super::nodes::{NodeAddress, connect_to_address, open_domain_for_nodes};
 use crate::peer::{Peer, RESPONSE_TIMEOUT};
 use crate::store::TOPOLOGY_BYTES_MAX;
 use futures::future::join_all;
@@ -98,20 +98,11 @@ async fn query_topology(
     address: &NodeAddress,
 ) -> Option<(NodeId, Option<Topology>)> {
     let hello = Hello::to_any_node(cluster);
-    for endpoint in address
-        .endpoints
-        .iter()
-        .filter(|endpoint| domain.supports(endpoint.provider()))
-    {
-        // Ignore the error: `RecoveryDisks::from_nodes` reports unreachable nodes later.
-        let Ok(peer) = Peer::connect(domain, endpoint, &hello).await else {
-            continue;
-        };
-        let topology = fetch_topology(&peer).await;
-        peer.close().await;
-        return Some((peer.node_id(), topology));
-    }
-    None
+    // Ignore the error: `RecoveryDisks::from_nodes` reports unreachable nodes later.
+    let (_, peer) = connect_to_address(domain, &hello, address).await.ok()?;
+    let topology = fetch_topology(&peer).await;
+    peer.close().await;
+    Some((peer.node_id(), topology))
 }
 
 async fn fetch_topology(peer: &Peer) -> Option<Topology> {

@@ -5,19 +5,18 @@
 //! node stays unreachable, its requests are no longer retried, and its disks appear empty.
 
 use super::{RecoveryDisks, RecoverySource, RecoverySourceError};
-use crate::peer::{FetchError, Peer, PeerError, RESPONSE_TIMEOUT};
+use crate::peer::{FetchError, Peer, PeerError, RESPONSE_TIMEOUT, VerifyMode};
 use crate::store::{CopyPage, ShardKey, StoredCopy};
 use futures::future::join_all;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tenfour_erasure::verify_blocks;
 use tenfour_rdma::{ClusterKey, Domain, DomainConfig, Endpoint, OpenError, Provider};
 use tenfour_types::limits::SHARD_BYTES_MAX;
-use tenfour_types::record::{record_bytes, shard_digest};
+use tenfour_types::record::record_bytes;
 use tenfour_types::shard_service::{
-    COPIES_PER_PAGE_MAX, CopyKey, DiskStatus, FromNode, Hello, ShardError, ShardRef, ToNode,
+    COPIES_PER_PAGE_MAX, DiskStatus, FromNode, Hello, ShardError, ShardRef, ToNode,
 };
 use tenfour_types::{ClusterId, DiskId, NodeId, Scaled};
 use tokio::runtime::Handle;
@@ -134,7 +133,7 @@ pub(super) fn open_domain_for_nodes(
 
 /// Why a node's disks cannot be listed.
 #[derive(Debug, thiserror::Error)]
-enum ListDisksError {
+pub(super) enum ListDisksError {
     #[error("this host does not support the transport of any of the node's endpoints")]
     NoUsableEndpoint,
     #[error(
@@ -147,6 +146,28 @@ enum ListDisksError {
     Fetch(#[from] FetchError),
 }
 
+/// Connects to the first of the node's endpoints that works.
+pub(super) async fn connect_to_address(
+    domain: &Domain,
+    hello: &Hello,
+    address: &NodeAddress,
+) -> Result<(Endpoint, Peer), ListDisksError> {
+    let mut last_error = ListDisksError::NoUsableEndpoint;
+    for endpoint in &address.endpoints {
+        if !domain.supports(endpoint.provider()) {
+            continue;
+        }
+        match Peer::connect(domain, endpoint, hello).await {
+            Ok(peer) => return Ok((endpoint.clone(), peer)),
+            Err(error) => {
+                let endpoint = endpoint.to_string();
+                last_error = ListDisksError::Connect { endpoint, error };
+            }
+        }
+    }
+    Err(last_error)
+}
+
 /// Returns a node's readable disks, and an error message for each unreadable disk.
 async fn list_disks(
     domain: &Domain,
@@ -154,70 +175,53 @@ async fn list_disks(
     address: &NodeAddress,
 ) -> Result<(Vec<RemoteDisk>, Vec<String>), ListDisksError> {
     let hello = Hello::to_any_node(cluster);
-    let mut last_error = ListDisksError::NoUsableEndpoint;
-    for endpoint in address
-        .endpoints
-        .iter()
-        .filter(|endpoint| domain.supports(endpoint.provider()))
-    {
-        let peer = match Peer::connect(domain, endpoint, &hello).await {
-            Ok(peer) => peer,
-            Err(error) => {
-                last_error = ListDisksError::Connect {
-                    endpoint: endpoint.to_string(),
-                    error,
-                };
-                continue;
-            }
+    let (endpoint, peer) = connect_to_address(domain, &hello, address).await?;
+    let node = Arc::new(RemoteNode {
+        id: peer.node_id(),
+        name: address.name.clone(),
+        endpoint,
+        hello,
+        domain: domain.clone(),
+        peer: Mutex::new(Some(Arc::new(peer))),
+        is_unreachable: AtomicBool::new(false),
+        runtime: Handle::current(),
+    });
+    let status_future = node.with_retries(async |peer| {
+        match peer
+            .request(RESPONSE_TIMEOUT, |request_id| ToNode::Status { request_id })
+            .await?
+        {
+            FromNode::Status {
+                disks: disk_statuses,
+                ..
+            } => Ok(disk_statuses),
+            _ => Err(FetchError::WrongShard),
+        }
+    });
+    let statuses = status_future.await?.into_iter();
+    let disk_probe_futures = statuses.map(|DiskStatus { disk, .. }| {
+        let remote_disk = RemoteDisk {
+            node: Arc::clone(&node),
+            id: disk,
         };
-        let node = Arc::new(RemoteNode {
-            id: peer.node_id(),
-            name: address.name.clone(),
-            endpoint: endpoint.clone(),
-            hello,
-            domain: domain.clone(),
-            peer: Mutex::new(Some(Arc::new(peer))),
-            is_unreachable: AtomicBool::new(false),
-            runtime: Handle::current(),
-        });
-        let status_future = node.with_retries(async |peer| {
-            match peer
-                .request(RESPONSE_TIMEOUT, |request_id| ToNode::Status { request_id })
-                .await?
-            {
-                FromNode::Status {
-                    disks: disk_statuses,
-                    ..
-                } => Ok(disk_statuses),
-                _ => Err(FetchError::WrongShard),
+        async move {
+            match remote_disk.fetch_copy_page(None, 1).await {
+                Ok(_) => Ok(remote_disk),
+                Err(error) => Err(format!(
+                    "failed to list the shards of disk {}: {error}",
+                    remote_disk.id
+                )),
             }
-        });
-        let statuses = status_future.await?.into_iter();
-        let disk_probe_futures = statuses.map(|DiskStatus { disk, .. }| {
-            let remote_disk = RemoteDisk {
-                node: Arc::clone(&node),
-                id: disk,
-            };
-            async move {
-                match remote_disk.fetch_copy_page(None, 1).await {
-                    Ok(_) => Ok(remote_disk),
-                    Err(error) => Err(format!(
-                        "failed to list the shards of disk {}: {error}",
-                        remote_disk.id
-                    )),
-                }
-            }
-        });
-        let (readable_disks, failures): (Vec<_>, Vec<_>) = join_all(disk_probe_futures)
-            .await
-            .into_iter()
-            .partition(Result::is_ok);
-        return Ok((
-            readable_disks.into_iter().flatten().collect(),
-            failures.into_iter().filter_map(Result::err).collect(),
-        ));
-    }
-    Err(last_error)
+        }
+    });
+    let (readable_disks, failures): (Vec<_>, Vec<_>) = join_all(disk_probe_futures)
+        .await
+        .into_iter()
+        .partition(Result::is_ok);
+    Ok((
+        readable_disks.into_iter().flatten().collect(),
+        failures.into_iter().filter_map(Result::err).collect(),
+    ))
 }
 
 /// A connection to a node. It is re-established when it breaks.
@@ -297,14 +301,13 @@ impl RemoteDisk {
         limit: usize,
     ) -> Result<CopyPage, FetchError> {
         let disk = self.id;
-        let after_key = cursor.as_ref().map(CopyKey::from);
         let limit = limit.min(usize::from(COPIES_PER_PAGE_MAX)) as u16;
         let response_future = self.node.with_retries(async |peer| {
             match peer
                 .request(RESPONSE_TIMEOUT, |request_id| ToNode::ListCopies {
                     request_id,
                     disk,
-                    after: after_key,
+                    after: cursor,
                     limit,
                 })
                 .await?
@@ -314,36 +317,26 @@ impl RemoteDisk {
             }
         });
         let page = response_future.await?;
-        let to_stored_copy = |(copy_key, payload_bytes)| StoredCopy {
-            key: ShardKey::from(copy_key),
+        let to_stored_copy = |(key, payload_bytes)| StoredCopy {
+            key,
             payload_bytes,
             record_bytes: record_bytes(payload_bytes as usize) as u64,
             sequence: 0,
         };
         Ok(CopyPage {
             copies: page.entries.into_iter().map(to_stored_copy).collect(),
-            next_cursor: page.next.map(ShardKey::from),
+            next_cursor: page.next,
         })
     }
 
     async fn fetch_payload(&self, copy: &StoredCopy) -> Result<Vec<u8>, FetchError> {
-        let StoredCopy {
-            key:
-                ShardKey {
-                    stripe,
-                    index,
-                    digest,
-                },
-            payload_bytes,
-            ..
-        } = *copy;
         let shard_ref = ShardRef {
-            stripe,
-            index,
+            stripe: copy.key.stripe,
+            index: copy.key.index,
             disk: self.id,
-            digest,
+            digest: copy.key.digest,
         };
-        let payload_len = payload_bytes as usize;
+        let payload_len = copy.payload_bytes as usize;
         if payload_len > SHARD_BYTES_MAX {
             return Err(FetchError::WrongShard);
         }
@@ -355,25 +348,17 @@ impl RemoteDisk {
                 .lease(payload_len)
                 .await
                 .map_err(|_| FetchError::MemoryTimeout)?;
-            let make_request = |request_id, destination| ToNode::Fetch {
-                request_id,
-                shard: shard_ref,
-                offset: 0,
-                bytes: payload_bytes,
-                destination,
-            };
             let (buffer, checksums) = peer
-                .fetch(buffer, 0..payload_len, RESPONSE_TIMEOUT, make_request)
+                .fetch_shard(
+                    shard_ref,
+                    buffer,
+                    0..payload_len,
+                    None,
+                    VerifyMode::EachShard,
+                )
                 .await?;
-            let payload = buffer.get(..payload_len).ok_or(FetchError::WrongShard)?;
-            let is_intact = checksums.payload_bytes == payload_bytes
-                && shard_digest(stripe, index, payload_bytes, &checksums.block_sums) == digest
-                && verify_blocks(payload, 0, &checksums.block_sums).is_ok();
-            if is_intact {
-                Ok(payload.to_vec())
-            } else {
-                Err(FetchError::WrongShard)
-            }
+            let payload = checksums.and(buffer.get(..payload_len));
+            payload.map(<[u8]>::to_vec).ok_or(FetchError::WrongShard)
         });
         payload_future.await
     }

@@ -14,23 +14,21 @@
 
 use super::resources::RepairResources;
 use super::sources::{
-    FetchedShard, ShardSources, VerifyMode, matches_digest, reconstruct_shards,
-    reconstruction_input_bytes,
+    FetchedShard, ShardSources, reconstruct_shards, reconstruction_input_bytes, verified_checksums,
 };
 use crate::OpenDisks;
-use crate::peer::FetchError;
+use crate::peer::{FetchError, VerifyMode};
 use crate::store::FetchedBlocks;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tenfour_erasure::{Codec, block_sums};
+use tenfour_erasure::Codec;
 use tenfour_metadata_client::Metadata;
 use tenfour_placement::ClusterMap;
 use tenfour_rdma::Buffer;
 use tenfour_types::level::REMOTE_RECONSTRUCTION_LEVEL;
-
-use tenfour_types::shard_service::{ShardChecksums, ShardError};
+use tenfour_types::shard_service::ShardError;
 use tenfour_types::{DiskId, Level, NodeId, Scaled, ShardIndex, StripeRow};
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -146,19 +144,13 @@ fn reconstruct_and_verify(
         input_shards,
         &mut [(shard_index.get(), &mut *payload)],
     )?;
-    let checksums = ShardChecksums {
-        payload_bytes: shard_bytes as u32,
-        block_sums: block_sums(payload).to_vec(),
-    };
-    let is_valid = matches_digest(row, shard_index, &checksums);
-    Ok(if is_valid {
-        Ok(FetchedBlocks {
+    Ok(match verified_checksums(row, shard_index, payload) {
+        Some(checksums) => Ok(FetchedBlocks {
             buffer: output_buffer,
             buffer_range: 0..shard_bytes,
             checksums,
-        })
-    } else {
-        Err(output_buffer)
+        }),
+        None => Err(output_buffer),
     })
 }
 

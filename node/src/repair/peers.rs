@@ -1,5 +1,5 @@
 //! Connections to the nodes from which repair fetches shards. They are opened on demand, and stay
-//! open for at least one repair round. A round is one pass over this node's shards.
+//! open for at least one repair round.
 
 use crate::config::NodeConfig;
 use crate::peer::{Peer, connect_to_node};
@@ -24,7 +24,7 @@ pub(super) struct PeerConnections {
     connections_by_node: tokio::sync::Mutex<HashMap<NodeId, (Instant, PeerCell)>>,
 }
 
-type PeerCell = Arc<tokio::sync::OnceCell<Option<Peer>>>;
+type PeerCell = Arc<tokio::sync::OnceCell<Option<Arc<Peer>>>>;
 
 impl PeerConnections {
     pub(super) fn new(config: &NodeConfig, domain: Domain) -> Self {
@@ -45,7 +45,7 @@ impl PeerConnections {
         &self,
         node_id: NodeId,
         map: &ClusterMap,
-    ) -> Option<PeerCell> {
+    ) -> Option<Arc<Peer>> {
         let (peer_cell, failed_peer_cell) = {
             let mut connections_by_node = self.connections_by_node.lock().await;
             let (last_attempt_at, peer_cell) = connections_by_node
@@ -53,7 +53,7 @@ impl PeerConnections {
                 .or_insert_with(|| (Instant::now(), PeerCell::default()));
             let has_failed = peer_cell
                 .get()
-                .is_some_and(|peer| !peer.as_ref().is_some_and(Peer::is_alive));
+                .is_some_and(|peer| !peer.as_ref().is_some_and(|peer| peer.is_alive()));
             let should_reconnect =
                 has_failed && last_attempt_at.elapsed() >= RECONNECT_DELAY.scaled();
             let failed_peer_cell = should_reconnect.then(|| {
@@ -72,17 +72,18 @@ impl PeerConnections {
             .get_or_init(|| self.connect(node_id, map))
             .await
             .as_ref()
-            .filter(|peer| peer.is_alive())?;
-        Some(peer_cell)
+            .filter(|peer| peer.is_alive())
+            .cloned()
     }
 
-    async fn connect(&self, node: NodeId, map: &ClusterMap) -> Option<Peer> {
+    async fn connect(&self, node: NodeId, map: &ClusterMap) -> Option<Arc<Peer>> {
         let result = connect_to_node(&self.domain, &self.hello, node, map).await;
         result
             .inspect_err(|reason| {
                 tracing::info!(%node, reason, "failed to connect to another node for shard repair");
             })
             .ok()
+            .map(Arc::new)
     }
 
     pub(super) async fn close_all(&self) {

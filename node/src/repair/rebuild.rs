@@ -1,8 +1,5 @@
 //! Repairs one stripe, by copying each missing shard from another disk or by reconstructing it from
-//! ten other shards. Terms:
-//!
-//! - A *record* is a shard's header and payload, as they are written to disk.
-//! - A *helper* is another node that reconstructs a shard on behalf of this node.
+//! ten other shards.
 //!
 //! Invariants:
 //!
@@ -15,17 +12,15 @@ use super::assignment::ShardToRepair;
 use super::concurrency::RepairMethod;
 use super::help::{HelperLoads, helper_candidates};
 use super::sources::{
-    FetchedShard, ShardSources, VerifyMode, matches_digest, reconstruct_shards,
-    reconstruction_input_bytes,
+    FetchedShard, ShardSources, reconstruct_shards, reconstruction_input_bytes, verified_checksums,
 };
-use crate::peer::{FetchError, RESPONSE_TIMEOUT};
-use crate::store::{ShardKey, VerifiedRecord};
+use crate::peer::{FetchError, RESPONSE_TIMEOUT, VerifyMode};
+use crate::store::VerifiedRecord;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::iter;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tenfour_erasure::block_sums;
 use tenfour_metadata_client::jobs::RateLimiter;
 use tenfour_placement::ClusterMap;
 use tenfour_rdma::Buffer;
@@ -80,18 +75,23 @@ pub(super) struct RepairJobResult {
     pub(super) latency_sample: Option<(RepairMethod, Duration)>,
 }
 
+#[derive(Default)]
+struct ShardOutcomes {
+    repaired: Vec<ShardToRepair>,
+    failed: Vec<ShardToRepair>,
+}
+
 impl RepairJob {
     pub(super) async fn run(self, context: &RepairContext) -> RepairJobResult {
         let Self {
             row,
             shards_to_repair,
         } = self;
-        let mut repaired_shards = Vec::new();
+        let mut outcomes = ShardOutcomes::default();
         let mut missing_shards = Vec::new();
-        let mut failed_shards = Vec::new();
         for shard_to_repair in shards_to_repair {
             match context.check_local_copy(&row, shard_to_repair).await {
-                LocalCopyStatus::Intact => repaired_shards.push(shard_to_repair),
+                LocalCopyStatus::Intact => outcomes.repaired.push(shard_to_repair),
                 LocalCopyStatus::Missing
                     if !context
                         .rejecting_disks
@@ -101,7 +101,7 @@ impl RepairJob {
                     missing_shards.push(shard_to_repair);
                 }
                 LocalCopyStatus::Missing | LocalCopyStatus::Unknown => {
-                    failed_shards.push(shard_to_repair);
+                    outcomes.failed.push(shard_to_repair);
                 }
             }
         }
@@ -123,12 +123,7 @@ impl RepairJob {
                 {
                     Some(record) => {
                         context
-                            .store_on_home_disk(
-                                shard_to_repair,
-                                record,
-                                &mut repaired_shards,
-                                &mut failed_shards,
-                            )
+                            .store_on_home_disk(shard_to_repair, record, &mut outcomes)
                             .await;
                         // Report the latency only if the shard had a placement override. Any other
                         // shard was copied for rebalancing, which has its own rate limit. The
@@ -146,12 +141,7 @@ impl RepairJob {
                 let started_at = Instant::now();
                 if let Some(record) = context.reconstruct_on_helper(&row, lost_shard).await {
                     context
-                        .store_on_home_disk(
-                            lost_shard,
-                            record,
-                            &mut repaired_shards,
-                            &mut failed_shards,
-                        )
+                        .store_on_home_disk(lost_shard, record, &mut outcomes)
                         .await;
                     latency_sample = Some((RepairMethod::Reconstructed, started_at.elapsed()));
                     lost_shards.clear();
@@ -168,12 +158,7 @@ impl RepairJob {
                 .await;
             let started_at = Instant::now();
             match context
-                .reconstruct_and_store(
-                    &row,
-                    &mut lost_shards,
-                    &mut repaired_shards,
-                    &mut failed_shards,
-                )
+                .reconstruct_and_store(&row, &mut lost_shards, &mut outcomes)
                 .await
             {
                 Ok(()) => {
@@ -187,12 +172,7 @@ impl RepairJob {
                         {
                             Some(record) => {
                                 context
-                                    .store_on_home_disk(
-                                        shard_to_repair,
-                                        record,
-                                        &mut repaired_shards,
-                                        &mut failed_shards,
-                                    )
+                                    .store_on_home_disk(shard_to_repair, record, &mut outcomes)
                                     .await;
                             }
                             None => {
@@ -202,7 +182,7 @@ impl RepairJob {
                                     shard = ?shard_to_repair,
                                     "failed to reconstruct or copy a lost shard; will retry"
                                 );
-                                failed_shards.push(shard_to_repair);
+                                outcomes.failed.push(shard_to_repair);
                             }
                         }
                     }
@@ -213,11 +193,11 @@ impl RepairJob {
             .sources
             .resources
             .counters
-            .record_shards_at_home(repaired_shards.len());
+            .record_shards_at_home(outcomes.repaired.len());
         RepairJobResult {
             row,
-            repaired_shards,
-            failed_shards,
+            repaired_shards: outcomes.repaired,
+            failed_shards: outcomes.failed,
             latency_sample,
         }
     }
@@ -235,11 +215,7 @@ impl RepairContext {
         let Some(store) = self.sources.local_disks.get(&shard_to_repair.home_disk) else {
             return LocalCopyStatus::Unknown;
         };
-        let key = ShardKey {
-            stripe: row.id,
-            index: shard_to_repair.index,
-            digest: row.digests[shard_to_repair.index.get()],
-        };
+        let key = row.shard_key(shard_to_repair.index);
         let verification = async {
             let _pin = store.block_tombstoning().await;
             store.verify_async(key).await
@@ -370,8 +346,7 @@ impl RepairContext {
         &self,
         row: &StripeRow,
         lost_shards: &mut Vec<ShardToRepair>,
-        repaired_shards: &mut Vec<ShardToRepair>,
-        failed_shards: &mut Vec<ShardToRepair>,
+        outcomes: &mut ShardOutcomes,
     ) -> Result<(), FetchError> {
         let mut tried_input_sets = BTreeSet::new();
         let mut candidates_to_reread = None;
@@ -418,13 +393,8 @@ impl RepairContext {
             for (shard_to_repair, record) in std::mem::take(lost_shards).into_iter().zip(records) {
                 match record {
                     Some(record) => {
-                        self.store_on_home_disk(
-                            shard_to_repair,
-                            record,
-                            repaired_shards,
-                            failed_shards,
-                        )
-                        .await;
+                        self.store_on_home_disk(shard_to_repair, record, outcomes)
+                            .await;
                     }
                     None => lost_shards.push(shard_to_repair),
                 }
@@ -500,12 +470,11 @@ impl RepairContext {
         &self,
         shard_to_repair: ShardToRepair,
         record: VerifiedRecord<Buffer>,
-        repaired_shards: &mut Vec<ShardToRepair>,
-        failed_shards: &mut Vec<ShardToRepair>,
+        outcomes: &mut ShardOutcomes,
     ) {
         let payload_bytes = record.header().payload_bytes as usize;
         let Some(store) = self.sources.local_disks.get(&shard_to_repair.home_disk) else {
-            return failed_shards.push(shard_to_repair);
+            return outcomes.failed.push(shard_to_repair);
         };
         match store
             .with_stall_timeout(RESPONSE_TIMEOUT.scaled(), store.store_async(record))
@@ -516,7 +485,7 @@ impl RepairContext {
                     .resources
                     .counters
                     .record_rebuilt_shard(payload_bytes);
-                repaired_shards.push(shard_to_repair);
+                outcomes.repaired.push(shard_to_repair);
             }
             Err(error) => {
                 tracing::warn!(
@@ -529,7 +498,7 @@ impl RepairContext {
                         .lock()
                         .insert(shard_to_repair.home_disk);
                 }
-                failed_shards.push(shard_to_repair);
+                outcomes.failed.push(shard_to_repair);
             }
         }
     }
@@ -545,20 +514,15 @@ fn verify_and_build_record(
 ) -> Option<VerifiedRecord<Buffer>> {
     let payload_offset = payload_offset_bytes(row.shard_bytes());
     let shard_bytes = row.shard_bytes();
-    let block_checksums =
-        block_sums(record_buffer.get(payload_offset..payload_offset + shard_bytes)?);
-    let shard_checksums = ShardChecksums {
-        payload_bytes: shard_bytes as u32,
-        block_sums: block_checksums.to_vec(),
-    };
-    if !matches_digest(row, shard_to_repair.index, &shard_checksums) {
+    let payload = record_buffer.get(payload_offset..payload_offset + shard_bytes)?;
+    let Some(shard_checksums) = verified_checksums(row, shard_to_repair.index, payload) else {
         tracing::warn!(
             stripe = %row.id,
             index = %shard_to_repair.index,
             "discarding a reconstructed shard: it does not match its digest"
         );
         return None;
-    }
+    };
     build_record(map, row, shard_to_repair, record_buffer, &shard_checksums)
 }
 

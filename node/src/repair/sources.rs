@@ -8,21 +8,20 @@
 
 use super::resources::{RepairPool, RepairResources};
 use crate::OpenDisks;
-use crate::peer::{FetchError, RESPONSE_TIMEOUT};
+use crate::peer::{FetchError, Peer, RESPONSE_TIMEOUT, VerifyMode};
 use crate::store::{
-    DiskStore, FetchRange as Range, FetchedBlocks, ReadOptions, ShardKey, fetch_buffer_bytes,
+    DiskStore, FetchRange as Range, FetchedBlocks, ReadOptions, fetch_buffer_bytes,
 };
 use futures::future::join_all;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tenfour_erasure::{Codec, reconstruct_shortened, verify_blocks};
+use tenfour_erasure::{Codec, block_sums, reconstruct_shortened};
 use tenfour_metadata_client::jobs::RateLimiter;
 use tenfour_placement::ClusterMap;
 use tenfour_rdma::Buffer;
 use tenfour_types::level::VERIFY_AT_READER_LEVEL;
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS, TOTAL_SHARDS};
-use tenfour_types::record::shard_digest;
-use tenfour_types::shard_service::{ShardChecksums, ShardRef, ToNode};
+use tenfour_types::shard_service::{ShardChecksums, ToNode};
 use tenfour_types::{DiskId, Level, NodeId, Scaled, ShardIndex, StripeRow};
 
 /// Timeout for a reconstruction on another node. It is longer than the timeout for a fetch, because
@@ -48,33 +47,23 @@ pub(super) struct FetchedShard {
     pub(super) checksums: ShardChecksums,
 }
 
-/// Selects which data is verified against its checksums.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum VerifyMode {
-    /// Verify only the reconstructed result. On a mismatch, the ten inputs are read again and each
-    /// is verified.
-    ResultOnly,
-    /// Verify each shard before use.
-    EachShard,
-}
-
 /// Returns the memory needed for the inputs of a reconstruction, in bytes.
 pub(super) fn reconstruction_input_bytes(row: &StripeRow) -> usize {
     row.shape().data_shard_count() * fetch_buffer_bytes(row.shard_bytes()).next_multiple_of(4096)
 }
 
-pub(super) fn matches_digest(
+/// Returns the checksums of a reconstructed payload, if it matches the digest in the stripe's row.
+pub(super) fn verified_checksums(
     row: &StripeRow,
     index: ShardIndex,
-    checksums: &ShardChecksums,
-) -> bool {
-    checksums.payload_bytes as usize == row.shard_bytes()
-        && shard_digest(
-            row.id,
-            index,
-            checksums.payload_bytes,
-            &checksums.block_sums,
-        ) == row.digests[index.get()]
+    payload: &[u8],
+) -> Option<ShardChecksums> {
+    let checksums = ShardChecksums {
+        payload_bytes: payload.len() as u32,
+        block_sums: block_sums(payload).to_vec(),
+    };
+    let is_intact = checksums.belong_to(row.shard_key(index), row.shard_bytes());
+    is_intact.then_some(checksums)
 }
 
 /// Reconstructs the shards in `output_buffers`, which pairs each shard index with its output
@@ -193,14 +182,17 @@ impl ShardSources {
         Ok(inputs)
     }
 
+    async fn peer(&self, node_id: NodeId) -> Result<Arc<Peer>, FetchError> {
+        let peer = self.pool.peers.get_or_connect(node_id, &self.map).await;
+        peer.ok_or(FetchError::ConnectionLost)
+    }
+
     /// Returns whether the shard is on a local disk, or on a node that accepts a connection.
     async fn is_reachable(&self, row: &StripeRow, index: ShardIndex) -> bool {
         for holder_disk_id in self.map.shard_locations(row, index).collect::<Vec<_>>() {
             let is_local = self.local_disks.contains_key(&holder_disk_id);
             let node_id = self.map.node_of(holder_disk_id);
-            if is_local
-                || matches!(node_id, Some(node_id) if self.pool.peers.get_or_connect(node_id, &self.map).await.is_some())
-            {
+            if is_local || matches!(node_id, Some(node_id) if self.peer(node_id).await.is_ok()) {
                 return true;
             }
         }
@@ -247,21 +239,11 @@ impl ShardSources {
         verify_mode: VerifyMode,
     ) -> Result<FetchedShard, FetchError> {
         let shard_bytes = row.shard_bytes();
-        let digest = row.digests[index.get()];
         let node_id = self
             .map
             .node_of(holder_disk_id)
             .ok_or(FetchError::ConnectionLost)?;
-        let peer_cell = self
-            .pool
-            .peers
-            .get_or_connect(node_id, &self.map)
-            .await
-            .ok_or(FetchError::ConnectionLost)?;
-        let peer = peer_cell
-            .get()
-            .and_then(Option::as_ref)
-            .ok_or(FetchError::ConnectionLost)?;
+        let peer = self.peer(node_id).await?;
         match rebalance_limiter {
             // Rebalancing has a limit of its own, unless an operator has limited all of repair.
             Some(limiter) if self.resources.job.operator_limit().is_none() => {
@@ -269,53 +251,23 @@ impl ShardSources {
             }
             _ => self.resources.job.throttle(shard_bytes).await,
         }
-        let shard_ref = ShardRef {
-            stripe: row.id,
-            index,
-            disk: holder_disk_id,
-            digest,
-        };
+        let shard_ref = row.shard_ref(index, holder_disk_id);
         let payload_range = payload_offset..payload_offset + shard_bytes;
         let started_at = Instant::now();
-        let mut skips_remote_verification = self.feature_level >= VERIFY_AT_READER_LEVEL;
+        let mut unverified_at_epoch =
+            (self.feature_level >= VERIFY_AT_READER_LEVEL).then_some(self.map.epoch);
         loop {
-            let epoch = self.map.epoch;
-            let bytes = shard_bytes as u32;
-            let make_request = |request_id, destination| match skips_remote_verification {
-                true => ToNode::FetchUnverified {
-                    epoch,
-                    request_id,
-                    shard: shard_ref,
-                    offset: 0,
-                    bytes,
-                    destination,
-                },
-                false => ToNode::Fetch {
-                    request_id,
-                    shard: shard_ref,
-                    offset: 0,
-                    bytes,
-                    destination,
-                },
-            };
             let (buffer, checksums) = peer
-                .fetch(
+                .fetch_shard(
+                    shard_ref,
                     payload_buffer,
                     payload_range.clone(),
-                    RESPONSE_TIMEOUT,
-                    make_request,
+                    unverified_at_epoch,
+                    verify_mode,
                 )
                 .await?;
-            self.resources
-                .counters
-                .record_bytes_read(payload_range.len());
-            let payload = buffer
-                .get(payload_range.clone())
-                .ok_or(FetchError::WrongShard)?;
-            let is_intact = || verify_blocks(payload, 0, &checksums.block_sums).is_ok();
-            if matches_digest(row, index, &checksums)
-                && (verify_mode == VerifyMode::ResultOnly || is_intact())
-            {
+            self.resources.counters.record_bytes_read(shard_bytes);
+            if let Some(checksums) = checksums {
                 self.resources.latencies.record_latency(
                     holder_disk_id,
                     started_at.elapsed(),
@@ -328,12 +280,13 @@ impl ShardSources {
                     checksums,
                 });
             }
-            if !skips_remote_verification {
+            if unverified_at_epoch.is_none() {
                 return Err(FetchError::WrongShard);
             }
             // The data is corrupt. Fetch it again, and this time ask the remote node to verify its
             // copy. If the copy is damaged, that node then detects the damage and repairs it.
-            (payload_buffer, skips_remote_verification) = (buffer, false);
+            payload_buffer = buffer;
+            unverified_at_epoch = None;
         }
     }
 
@@ -347,16 +300,7 @@ impl ShardSources {
         buffer: Buffer,
         range: std::ops::Range<usize>,
     ) -> Result<Buffer, FetchError> {
-        let peer_cell = self
-            .pool
-            .peers
-            .get_or_connect(node_id, &self.map)
-            .await
-            .ok_or(FetchError::ConnectionLost)?;
-        let peer = peer_cell
-            .get()
-            .and_then(Option::as_ref)
-            .ok_or(FetchError::ConnectionLost)?;
+        let peer = self.peer(node_id).await?;
         let shard_bytes = range.len();
         self.resources.job.throttle(shard_bytes).await;
         let make_request = |request_id, destination| ToNode::Reconstruct {
@@ -381,11 +325,7 @@ async fn read_local(
     buffer: Buffer,
     verify_mode: VerifyMode,
 ) -> Result<FetchedShard, FetchError> {
-    let key = ShardKey {
-        stripe: row.id,
-        index,
-        digest: row.digests[index.get()],
-    };
+    let key = row.shard_key(index);
     let full_range = Range {
         key,
         offset: 0,

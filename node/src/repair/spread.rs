@@ -22,7 +22,6 @@ use super::rebuild::{RepairContext, RepairJob, RepairJobResult};
 use super::work::RoundScheduler;
 use super::{RepairWorker, RoundError};
 use crate::peer::RESPONSE_TIMEOUT;
-use crate::store::ShardKey;
 use std::collections::BTreeSet;
 use tenfour_metadata_client::api::cluster::ClusterStatus;
 use tenfour_metadata_client::api::index::{DisplacedShard, STRIPES_MAX};
@@ -180,11 +179,7 @@ async fn commit_new_location(
     let Some(store) = context.sources.local_disks.get(&new_disk_id) else {
         return Ok(false);
     };
-    let key = ShardKey {
-        stripe: row.id,
-        index,
-        digest: row.digests[index.get()],
-    };
+    let key = row.shard_key(index);
     let verification = async {
         let tombstoning_pause_guard = store.block_tombstoning().await;
         store

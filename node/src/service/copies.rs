@@ -1,11 +1,10 @@
-//! Lists a disk's shard copies, page by page, for a metadata restore. A copy is a shard as stored
-//! on one disk.
+//! Lists a disk's shard copies, page by page, for a metadata restore.
 
 use super::responses::{PendingResponse, StorageResponse};
-use crate::store::{CopyPage, DiskStore, ShardKey, StoredCopy};
+use crate::store::{CopyPage, DiskStore, ShardKey};
 use std::sync::Arc;
 use tenfour_rdma::Buffer;
-use tenfour_types::shard_service::{COPIES_PER_PAGE_MAX, CopyKey, ShardCopyPage};
+use tenfour_types::shard_service::{COPIES_PER_PAGE_MAX, ShardCopyPage};
 
 /// Maximum number of pending page requests per peer.
 pub(super) const PENDING_PAGES_MAX: usize = 64;
@@ -13,12 +12,11 @@ pub(super) const PENDING_PAGES_MAX: usize = 64;
 /// Looks up a page of copies in a background task, since the disk may be slow.
 pub(super) fn spawn_list_page(
     store: Arc<DiskStore<Buffer>>,
-    after_key: Option<CopyKey>,
+    after_key: Option<ShardKey>,
     limit: u16,
     request_id: u32,
     pending_response: PendingResponse,
 ) {
-    let after_key = after_key.map(ShardKey::from);
     let limit = usize::from(limit.clamp(1, COPIES_PER_PAGE_MAX));
     tokio::spawn(async move {
         let listing_result = store
@@ -29,19 +27,10 @@ pub(super) fn spawn_list_page(
     });
 }
 
-fn to_wire_page(
-    CopyPage {
-        copies,
-        next_cursor,
-    }: CopyPage,
-) -> ShardCopyPage {
-    let entries = copies.iter().map(
-        |StoredCopy {
-             key, payload_bytes, ..
-         }| (CopyKey::from(key), *payload_bytes),
-    );
+fn to_wire_page(page: CopyPage) -> ShardCopyPage {
+    let copies = page.copies.iter();
     ShardCopyPage {
-        entries: entries.collect(),
-        next: next_cursor.as_ref().map(CopyKey::from),
+        entries: copies.map(|copy| (copy.key, copy.payload_bytes)).collect(),
+        next: page.next_cursor,
     }
 }

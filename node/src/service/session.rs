@@ -342,68 +342,45 @@ impl PeerSession {
 
     async fn on_message(&mut self, message: &[u8]) -> Result<(), SessionError> {
         let (flow, message) = Flow::split_message(message);
-        match ToNode::from_bytes(message)
-            .map_err(|_| SessionError::Protocol("malformed message"))?
-        {
+        let request =
+            ToNode::from_bytes(message).map_err(|_| SessionError::Protocol("malformed message"))?;
+        let epoch = match request {
+            ToNode::FetchAtEpoch { epoch, .. } | ToNode::FetchUnverified { epoch, .. } => {
+                Some(epoch)
+            }
+            _ => None,
+        };
+        let skip_verification = matches!(request, ToNode::FetchUnverified { .. });
+        match request {
             ToNode::Fetch {
                 request_id,
                 shard,
                 offset,
                 bytes,
-                destination: peer_memory,
-            } => {
-                let epoch = None;
-                let skip_verification = false;
-                self.start_or_queue_fetch(FetchRequest {
-                    request_id,
-                    shard,
-                    offset,
-                    bytes,
-                    peer_memory,
-                    epoch,
-                    skip_verification,
-                    flow,
-                })
-                .await
+                destination,
             }
-            ToNode::FetchAtEpoch {
-                epoch,
+            | ToNode::FetchAtEpoch {
                 request_id,
                 shard,
                 offset,
                 bytes,
-                destination: peer_memory,
-            } => {
-                let epoch = Some(epoch);
-                let skip_verification = false;
-                self.start_or_queue_fetch(FetchRequest {
-                    request_id,
-                    shard,
-                    offset,
-                    bytes,
-                    peer_memory,
-                    epoch,
-                    skip_verification,
-                    flow,
-                })
-                .await
+                destination,
+                ..
             }
-            ToNode::FetchUnverified {
-                epoch,
+            | ToNode::FetchUnverified {
                 request_id,
                 shard,
                 offset,
                 bytes,
-                destination: peer_memory,
+                destination,
+                ..
             } => {
-                let epoch = Some(epoch);
-                let skip_verification = true;
                 self.start_or_queue_fetch(FetchRequest {
                     request_id,
                     shard,
                     offset,
                     bytes,
-                    peer_memory,
+                    peer_memory: destination,
                     epoch,
                     skip_verification,
                     flow,

@@ -10,15 +10,16 @@ use super::errors::OpenError;
 use super::index::{CopyPage, Index, REBUILD_MESSAGE};
 use super::open::{RecoveredState, recover_disk};
 use super::progress::ScanProgress;
+use super::reader::{FetchRange, ReadPlan};
 use super::record::ShardKey;
 use super::segment::{SegmentHeader, segment_file_name};
 use super::superblock::{self, Superblock, read_superblock_from_dir};
 use crate::disk::{AlignedBuffer, Disk, RealDisk, RealFile, read_one_range};
 use std::collections::BTreeMap;
 use std::path::Path;
-use tenfour_erasure::{crc64, verify_blocks};
+use std::sync::Arc;
 use tenfour_types::ClusterId;
-use tenfour_types::record::{RecordStamp, ShardHeader, payload_offset_bytes, record_bytes};
+use tenfour_types::record::record_bytes;
 use tenfour_types::shard_service::ShardError;
 
 /// A disk opened without its node.
@@ -100,34 +101,19 @@ impl OfflineDiskStore {
             return Err(ShardError::NotFound);
         }
         let mut record = AlignedBuffer::zeroed(record_bytes(row.payload_bytes as usize));
-        let read_result = self
-            .disk
-            .open(&segment_file_name(row.segment_number))
-            .and_then(|file| {
-                read_one_range(
-                    &mut self.disk.new_engine()?,
-                    &file,
-                    u64::from(row.offset),
-                    &mut record,
-                )
-            });
-        read_result.map_err(|_| ShardError::DiskIo)?;
-        let stamp = RecordStamp::read(&record, crc64).map_err(|_| ShardError::Damaged)?;
-        let shard_header = ShardHeader::read(&record, crc64).map_err(|_| ShardError::Damaged)?;
-        let is_expected_record = (stamp.segment_generation, stamp.sequence_number)
-            == (segment_header.generation_id, row.sequence)
-            && ShardKey::from(&shard_header) == *key
-            && shard_header.disk == self.superblock_file.superblock.disk_id;
-        let block_checksums = shard_header
-            .read_block_crcs(&record)
-            .map_err(|_| ShardError::Damaged)?;
-        let payload_offset = payload_offset_bytes(shard_header.payload_bytes as usize);
-        let payload_bytes = shard_header.payload_bytes as usize;
-        let payload = record
-            .get(payload_offset..payload_offset + payload_bytes)
-            .filter(|_| is_expected_record)
+        let file = self.disk.open(&segment_file_name(row.segment_number));
+        let file = file.map_err(|_| ShardError::DiskIo)?;
+        let mut engine = self.disk.new_engine().map_err(|_| ShardError::DiskIo)?;
+        read_one_range(&mut engine, &file, u64::from(row.offset), &mut record)
+            .map_err(|_| ShardError::DiskIo)?;
+        let range = FetchRange {
+            key: *key,
+            offset: 0,
+            bytes: row.payload_bytes,
+        };
+        let plan = ReadPlan::new(range, row, Arc::new(file), segment_header.generation_id)
             .ok_or(ShardError::Damaged)?;
-        verify_blocks(payload, 0, &block_checksums).map_err(|_| ShardError::Damaged)?;
+        let payload = plan.verified_bytes(&record, self.superblock().disk_id)?;
         Ok(payload.to_vec())
     }
 }

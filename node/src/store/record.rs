@@ -24,100 +24,13 @@ use crate::disk::{AlignedBuffer, BLOCK_BYTES};
 use std::ops::DerefMut;
 use tenfour_erasure::{crc64, verify_blocks};
 use tenfour_types::record::{BLOCK_TABLE_OFFSET, RecordStamp, ShardHeader, payload_offset_bytes};
-use tenfour_types::shard_service::{CopyKey, ShardError, ShardRef};
+use tenfour_types::shard_service::ShardError;
+pub use tenfour_types::shard_service::ShardKey;
 use tenfour_types::{Digest, ShardIndex, StripeId};
 
 /// Block-aligned memory from which a record can be written directly, such as a pool buffer.
 pub trait RecordMemory: DerefMut<Target = [u8]> + Send + 'static {}
 impl<M: DerefMut<Target = [u8]> + Send + 'static> RecordMemory for M {}
-
-/// Identifies a shard among those stored on one disk.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct ShardKey {
-    pub stripe: StripeId,
-    /// The shard's position among the 14 shards of its stripe.
-    pub index: ShardIndex,
-    pub digest: Digest,
-}
-
-impl ShardKey {
-    /// Length of [`ShardKey::to_bytes`].
-    pub const BYTES: usize = 33;
-
-    /// Encodes the stripe id, shard index and digest, in that order, so that encoded keys sort by
-    /// stripe.
-    pub fn to_bytes(self) -> [u8; Self::BYTES] {
-        let mut out = [0; Self::BYTES];
-        let (stripe, rest) = out.split_at_mut(StripeId::BYTES);
-        let (index, digest) = rest.split_at_mut(1);
-        stripe.copy_from_slice(&self.stripe.to_bytes());
-        index.fill(u8::from(self.index));
-        digest.copy_from_slice(&self.digest.0);
-        out
-    }
-
-    /// The inverse of [`ShardKey::to_bytes`].
-    pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        let mut reader = FieldReader(bytes);
-        let stripe = StripeId::from_bytes(reader.read_array()?);
-        let [index] = reader.read_array()?;
-        Some(Self {
-            stripe,
-            index: ShardIndex::new(usize::from(index))?,
-            digest: Digest(reader.read_array()?),
-        })
-    }
-}
-
-impl From<&ShardHeader> for ShardKey {
-    fn from(header: &ShardHeader) -> Self {
-        Self {
-            stripe: header.stripe,
-            index: header.index,
-            digest: header.digest,
-        }
-    }
-}
-impl From<&ShardRef> for ShardKey {
-    fn from(shard: &ShardRef) -> Self {
-        Self {
-            stripe: shard.stripe,
-            index: shard.index,
-            digest: shard.digest,
-        }
-    }
-}
-
-impl From<CopyKey> for ShardKey {
-    fn from(
-        CopyKey {
-            stripe,
-            index,
-            digest,
-        }: CopyKey,
-    ) -> Self {
-        Self {
-            stripe,
-            index,
-            digest,
-        }
-    }
-}
-impl From<&ShardKey> for CopyKey {
-    fn from(
-        &ShardKey {
-            stripe,
-            index,
-            digest,
-        }: &ShardKey,
-    ) -> Self {
-        Self {
-            stripe,
-            index,
-            digest,
-        }
-    }
-}
 
 /// A verified shard record in memory, with zeroed padding. `write_stamp` must be called
 /// before the record is written to disk.

@@ -137,14 +137,9 @@ fn expected_shard_keys(map: &ClusterMap, row: &StripeRow, disk_id: DiskId) -> Ve
             .map(|placement_group| placement_group.slot(*index))
             .is_some_and(|slot| slot.disk == disk_id && slot.sources.is_empty()),
     };
-    let to_shard_key = |index: ShardIndex| ShardKey {
-        stripe: row.id,
-        index,
-        digest: row.digests[index.get()],
-    };
     row.shards()
         .filter(is_on_this_disk)
-        .map(to_shard_key)
+        .map(|index| row.shard_key(index))
         .collect()
 }
 

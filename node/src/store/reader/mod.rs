@@ -122,20 +122,10 @@ pub(super) struct Reader<D: Disk, M> {
 
 /// A fetch in progress.
 struct PendingFetch<F, M> {
-    request: FetchRange,
+    plan: ReadPlan<F>,
     skip_verification: bool,
     buffer: M,
     callback: FetchCallback<M>,
-    index_row: IndexRow,
-    file: Arc<F>,
-    segment_generation_id: u64,
-    /// Position of the requested payload bytes in `buffer`.
-    buffer_range: Range<usize>,
-    /// A fetch needs up to two disk reads. The first covers the header block, and the second covers
-    /// the requested data. This is the second read's file offset and buffer range. `None` if the
-    /// data is so close to the header that the first read covers both.
-    second_read: Option<(u64, Range<usize>)>,
-    first_read_bytes: usize,
     read_result: io::Result<()>,
 }
 
@@ -161,7 +151,13 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
                         callback,
                     } => match self.plan_fetch(request, &buffer) {
                         Ok(plan) => {
-                            fetches.push(plan.into_pending(skip_verification, buffer, callback));
+                            fetches.push(PendingFetch {
+                                plan,
+                                skip_verification,
+                                buffer,
+                                callback,
+                                read_result: Ok(()),
+                            });
                         }
                         Err(error) => callback(Err((buffer, error))),
                     },
@@ -222,21 +218,21 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
     fn read_batch(&mut self, fetches: &mut [PendingFetch<D::File, M>]) {
         let mut reads = Vec::with_capacity(2 * fetches.len());
         for fetch in fetches.iter_mut() {
-            let offset = u64::from(fetch.index_row.offset);
+            let offset = u64::from(fetch.plan.index_row.offset);
             let (first_read_buffer, rest) = fetch
                 .buffer
-                .split_at_mut_checked(fetch.first_read_bytes)
+                .split_at_mut_checked(fetch.plan.first_read_bytes)
                 .unwrap_or_default();
             reads.push(Read {
-                file: &*fetch.file,
+                file: &*fetch.plan.file,
                 offset,
                 buffer: first_read_buffer,
                 result: Ok(()),
             });
-            if let Some((offset, range)) = &fetch.second_read {
+            if let Some((offset, range)) = &fetch.plan.second_read {
                 let second_read_buffer = rest.get_mut(..range.len()).unwrap_or_default();
                 reads.push(Read {
-                    file: &*fetch.file,
+                    file: &*fetch.plan.file,
                     offset: *offset,
                     buffer: second_read_buffer,
                     result: Ok(()),
@@ -254,7 +250,11 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
             .collect::<Vec<_>>()
             .into_iter();
         for fetch in fetches {
-            let read_count = if fetch.second_read.is_some() { 2 } else { 1 };
+            let read_count = if fetch.plan.second_read.is_some() {
+                2
+            } else {
+                1
+            };
             fetch.read_result = results
                 .by_ref()
                 .take(read_count)
@@ -262,79 +262,54 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
         }
     }
 
-    fn finish_fetch(&mut self, fetch: PendingFetch<D::File, M>) {
-        match self.verify_fetch(&fetch) {
-            Ok(checksums) => (fetch.callback)(Ok(FetchedBlocks {
-                buffer: fetch.buffer,
-                buffer_range: fetch.buffer_range,
-                checksums,
-            })),
+    fn finish_fetch(&mut self, mut fetch: PendingFetch<D::File, M>) {
+        let result = match self.verify_fetch(&fetch) {
+            Ok(checksums) => Ok(checksums),
             // The index still points to the record that was read, so the error was not caused by a
             // concurrent move or delete. Only then may the copy be marked as damaged.
-            Err(error) if self.shared.locate(&fetch.request.key) == Ok(fetch.index_row) => {
+            Err(error)
+                if self.shared.locate(&fetch.plan.request.key) == Ok(fetch.plan.index_row) =>
+            {
                 if matches!(error, ShardError::Damaged | ShardError::DiskIo) {
                     tracing::warn!(
                         target_id = %self.disk_id,
-                        key = ?fetch.request.key,
-                        row = ?fetch.index_row,
+                        key = ?fetch.plan.request.key,
+                        row = ?fetch.plan.index_row,
                         %error,
                         "found a bad shard (damaged or unreadable); marking it for repair"
                     );
-                    self.shared.index.mark_damaged(fetch.request.key);
+                    self.shared.index.mark_damaged(fetch.plan.request.key);
                 }
-                (fetch.callback)(Err((fetch.buffer, error)));
+                Err(error)
             }
-            Err(_) => match self.plan_fetch(fetch.request, &fetch.buffer) {
-                Ok(plan) => {
-                    let mut retry_batch =
-                        [
-                            plan.into_pending(
-                                fetch.skip_verification,
-                                fetch.buffer,
-                                fetch.callback,
-                            ),
-                        ];
-                    self.read_batch(&mut retry_batch);
-                    let [retried_fetch] = retry_batch;
-                    match self.verify_fetch(&retried_fetch) {
-                        Ok(checksums) => {
-                            (retried_fetch.callback)(Ok(FetchedBlocks {
-                                buffer: retried_fetch.buffer,
-                                buffer_range: retried_fetch.buffer_range,
-                                checksums,
-                            }));
-                        }
-                        Err(error) => (retried_fetch.callback)(Err((retried_fetch.buffer, error))),
-                    }
-                }
-                Err(error) => (fetch.callback)(Err((fetch.buffer, error))),
-            },
-        }
+            Err(_) => self
+                .plan_fetch(fetch.plan.request, &fetch.buffer)
+                .and_then(|plan| {
+                    fetch.plan = plan;
+                    self.read_batch(std::slice::from_mut(&mut fetch));
+                    self.verify_fetch(&fetch)
+                }),
+        };
+        (fetch.callback)(match result {
+            Ok(checksums) => Ok(FetchedBlocks {
+                buffer: fetch.buffer,
+                buffer_range: fetch.plan.buffer_range,
+                checksums,
+            }),
+            Err(error) => Err((fetch.buffer, error)),
+        });
     }
 
     /// Verifies the data read for a fetch, and returns the shard's checksums.
     fn verify_fetch(&self, fetch: &PendingFetch<D::File, M>) -> Result<ShardChecksums, ShardError> {
-        let PendingFetch {
-            buffer,
-            request,
-            index_row,
-            segment_generation_id,
-            buffer_range,
-            ..
-        } = fetch;
+        let PendingFetch { plan, buffer, .. } = fetch;
         map_read_error(&fetch.read_result)?;
-        let checksums = check_header(
-            buffer,
-            request,
-            index_row,
-            *segment_generation_id,
-            self.disk_id,
-        )?;
-        if !fetch.skip_verification || self.shared.index.is_marked_damaged(&request.key) {
-            check_blocks(buffer, request, buffer_range, &checksums)?;
+        let checksums = plan.check_header(buffer, self.disk_id)?;
+        if !fetch.skip_verification || self.shared.index.is_marked_damaged(&plan.request.key) {
+            plan.check_blocks(buffer, &checksums)?;
         } else if !self
             .shared
-            .is_current_generation(index_row.segment_number, *segment_generation_id)
+            .is_current_generation(plan.index_row.segment_number, plan.segment_generation_id)
         {
             // The segment file was recycled during the read, so the data after the header may
             // belong to other records.
@@ -430,25 +405,21 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
             )
         });
         map_read_error(&io_timers.count_if_error(result))?;
-        let checksums = check_header(
-            verify_buffer,
-            &plan.request,
-            &plan.index_row,
-            plan.segment_generation_id,
-            self.disk_id,
-        )?;
-        check_blocks(verify_buffer, &plan.request, &plan.buffer_range, &checksums)
+        plan.verified_bytes(verify_buffer, self.disk_id).map(drop)
     }
 }
 
-/// The disk reads for one fetch, and their positions in its buffer. [`PendingFetch`] describes the
-/// fields.
-struct ReadPlan<F> {
+/// The disk reads for one fetch, and their positions in its buffer.
+pub(super) struct ReadPlan<F> {
     request: FetchRange,
     index_row: IndexRow,
     file: Arc<F>,
     segment_generation_id: u64,
+    /// Position of the requested payload bytes in the buffer.
     buffer_range: Range<usize>,
+    /// A fetch needs up to two disk reads. The first covers the header block, and the second covers
+    /// the requested data. This is the second read's file offset and buffer range. `None` if the
+    /// data is so close to the header that the first read covers both.
     second_read: Option<(u64, Range<usize>)>,
     first_read_bytes: usize,
 }
@@ -456,7 +427,7 @@ struct ReadPlan<F> {
 impl<F> ReadPlan<F> {
     /// Returns `None` if the range cannot be verified: it is empty, out of bounds or not aligned to
     /// `CRC_BLOCK_BYTES`.
-    fn new(
+    pub(super) fn new(
         request: FetchRange,
         index_row: IndexRow,
         file: Arc<F>,
@@ -512,34 +483,50 @@ impl<F> ReadPlan<F> {
             .map_or(self.first_read_bytes, |(_, range)| range.end)
     }
 
-    fn into_pending<M>(
-        self,
-        skip_verification: bool,
-        buffer: M,
-        callback: FetchCallback<M>,
-    ) -> PendingFetch<F, M> {
-        let Self {
-            request,
-            index_row,
-            file,
-            segment_generation_id,
-            buffer_range,
-            second_read,
-            first_read_bytes,
-        } = self;
-        let read_result = Ok(());
-        PendingFetch {
-            request,
-            skip_verification,
-            buffer,
-            callback,
-            index_row,
-            file,
-            segment_generation_id,
-            buffer_range,
-            second_read,
-            first_read_bytes,
-            read_result,
+    /// Verifies what the planned reads put into `buffer`, and returns the requested bytes.
+    pub(super) fn verified_bytes<'a>(
+        &self,
+        buffer: &'a [u8],
+        disk_id: DiskId,
+    ) -> Result<&'a [u8], ShardError> {
+        self.check_blocks(buffer, &self.check_header(buffer, disk_id)?)?;
+        buffer
+            .get(self.buffer_range.clone())
+            .ok_or(ShardError::Damaged)
+    }
+
+    /// Checks that the record's stamp, shard header and CRC table all belong to the expected copy,
+    /// and returns the CRCs.
+    fn check_header(&self, buffer: &[u8], disk_id: DiskId) -> Result<ShardChecksums, ShardError> {
+        let damaged_error = ShardError::Damaged;
+        let stamp = RecordStamp::read(buffer, crc64).map_err(|_| damaged_error)?;
+        let header = ShardHeader::read(buffer, crc64).map_err(|_| damaged_error)?;
+        let is_expected = stamp.segment_generation == self.segment_generation_id
+            && stamp.sequence_number == self.index_row.sequence
+            && ShardKey::from(&header) == self.request.key
+            && header.payload_bytes == self.index_row.payload_bytes
+            && header.disk == disk_id;
+        if !is_expected {
+            return Err(damaged_error);
+        }
+        let block_sums = header.read_block_crcs(buffer).map_err(|_| damaged_error)?;
+        Ok(ShardChecksums {
+            payload_bytes: header.payload_bytes,
+            block_sums,
+        })
+    }
+
+    /// Verifies the CRCs of the blocks that were read.
+    fn check_blocks(&self, buffer: &[u8], checksums: &ShardChecksums) -> Result<(), ShardError> {
+        let data = buffer
+            .get(self.buffer_range.clone())
+            .ok_or(ShardError::Damaged)?;
+        let first_block_index = self.request.offset as usize / CRC_BLOCK_BYTES;
+        let is_intact = verify_blocks(data, first_block_index, &checksums.block_sums).is_ok();
+        if is_intact || is_planted(Bug::DigestIgnored) {
+            Ok(())
+        } else {
+            Err(ShardError::Damaged)
         }
     }
 }
@@ -552,51 +539,5 @@ fn map_read_error(result: &io::Result<()>) -> Result<(), ShardError> {
             tracing::warn!(%error, "failed to read a shard from the disk");
             Err(ShardError::DiskIo)
         }
-    }
-}
-
-/// Checks that the record's stamp, shard header and CRC table all belong to the expected copy, and
-/// returns the CRCs.
-fn check_header(
-    buffer: &[u8],
-    request: &FetchRange,
-    index_row: &IndexRow,
-    segment_generation_id: u64,
-    disk_id: DiskId,
-) -> Result<ShardChecksums, ShardError> {
-    let damaged_error = ShardError::Damaged;
-    let stamp = RecordStamp::read(buffer, crc64).map_err(|_| damaged_error)?;
-    let header = ShardHeader::read(buffer, crc64).map_err(|_| damaged_error)?;
-    let is_expected = stamp.segment_generation == segment_generation_id
-        && stamp.sequence_number == index_row.sequence
-        && ShardKey::from(&header) == request.key
-        && header.payload_bytes == index_row.payload_bytes
-        && header.disk == disk_id;
-    if !is_expected {
-        return Err(damaged_error);
-    }
-    let block_sums = header.read_block_crcs(buffer).map_err(|_| damaged_error)?;
-    Ok(ShardChecksums {
-        payload_bytes: header.payload_bytes,
-        block_sums,
-    })
-}
-
-/// Verifies the CRCs of the blocks that were read.
-fn check_blocks(
-    buffer: &[u8],
-    request: &FetchRange,
-    buffer_range: &Range<usize>,
-    checksums: &ShardChecksums,
-) -> Result<(), ShardError> {
-    let data = buffer
-        .get(buffer_range.clone())
-        .ok_or(ShardError::Damaged)?;
-    let first_block_index = request.offset as usize / CRC_BLOCK_BYTES;
-    let is_intact = verify_blocks(data, first_block_index, &checksums.block_sums).is_ok();
-    if is_intact || is_planted(Bug::DigestIgnored) {
-        Ok(())
-    } else {
-        Err(ShardError::Damaged)
     }
 }
