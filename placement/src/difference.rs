@@ -197,38 +197,18 @@ fn map_checksum(map: &ClusterMap) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{DiskState, NodeState, plan};
+    use crate::fixtures::insert_node;
+    use crate::{NodeState, plan};
 
     fn make_map(node_count: u32) -> ClusterMap {
-        let make_node = |id: u32| {
-            let endpoints = vec![format!("tcp:10.0.0.{id}:7000")];
-            (
-                NodeId(id),
-                Node {
-                    endpoints,
-                    rack: format!("r{}", id % 3),
-                    state: NodeState::Up,
-                },
-            )
-        };
-        let make_disk = |id: u32| {
-            (
-                DiskId(id),
-                Disk {
-                    node: NodeId(id),
-                    weight: 9,
-                    state: DiskState::Up,
-                },
-            )
-        };
-        let nodes = (1..=node_count).map(make_node).collect();
-        let disks = (1..=node_count).map(make_disk).collect();
         let mut map = ClusterMap {
             epoch: Epoch(5),
-            nodes,
-            disks,
             ..ClusterMap::default()
         };
+        for id in 1..=node_count {
+            let node = insert_node(&mut map, id, &format!("r{}", id % 3), [id], 9);
+            node.endpoints = vec![format!("tcp:10.0.0.{id}:7000")];
+        }
         map.groups = plan(&map, 64);
         map
     }

@@ -173,37 +173,19 @@ mod replay;
 mod tests {
     use super::replay::replay;
     use super::*;
-    use crate::{Disk, DiskState, Node, NodeState, plan};
+    use crate::fixtures::insert_node;
+    use crate::{DiskState, NodeState, plan};
     use tenfour_types::{DiskId, Epoch, NodeId};
 
     fn make_map(node_count: u32, group_count: usize) -> ClusterMap {
-        let make_node = |id: u32| {
-            let endpoints = vec![format!("tcp:127.0.0.1:{}", 7000 + id), "shm:/run/t".into()];
-            (
-                NodeId(id),
-                Node {
-                    endpoints,
-                    rack: format!("r{}", id % 3),
-                    state: NodeState::Up,
-                },
-            )
-        };
-        let make_disk = |id: u32| {
-            (
-                DiskId(id),
-                Disk {
-                    node: NodeId(id),
-                    weight: 100 + id,
-                    state: DiskState::Up,
-                },
-            )
-        };
         let mut map = ClusterMap {
             epoch: Epoch(300),
-            nodes: (0..node_count).map(make_node).collect(),
-            disks: (0..node_count).map(make_disk).collect(),
             ..ClusterMap::default()
         };
+        for id in 0..node_count {
+            let node = insert_node(&mut map, id, &format!("r{}", id % 3), [id], 100 + id);
+            node.endpoints = vec![format!("tcp:127.0.0.1:{}", 7000 + id), "shm:/run/t".into()];
+        }
         map.groups = plan(&map, group_count);
         map
     }

@@ -34,6 +34,8 @@ mod choose;
 mod count;
 mod difference;
 mod encoding;
+#[doc(hidden)]
+pub mod fixtures;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
 mod growth;

@@ -230,60 +230,27 @@ impl ClusterMap {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tenfour_types::{Digest, LeaseId, MetaGroupId, PlacementOverride, StripeId};
+    use crate::fixtures::{identity_group, insert_node, sample_stripe};
+    use tenfour_types::PlacementOverride;
 
     fn make_map() -> ClusterMap {
-        let make_node = |id: u32| {
-            let endpoints = vec![format!("tcp:127.0.0.1:{}", 7000 + id)];
-            (
-                NodeId(id),
-                Node {
-                    endpoints,
-                    rack: format!("r{}", id % 2),
-                    state: NodeState::Up,
-                },
-            )
-        };
-        let make_disk = |id: u32| {
-            (
-                DiskId(id),
-                Disk {
-                    node: NodeId(id),
-                    weight: 1,
-                    state: DiskState::Up,
-                },
-            )
-        };
-        let make_slot = |id: usize| Slot {
-            disk: DiskId(id as u32),
-            sources: Vec::new(),
-        };
-        ClusterMap {
+        let mut map = ClusterMap {
             epoch: Epoch(3),
-            nodes: (0..15).map(make_node).collect(),
-            disks: (0..15).map(make_disk).collect(),
-            groups: vec![PlacementGroup {
-                slots: std::array::from_fn(make_slot),
-            }],
-            target_node_tolerance: 0,
+            groups: vec![identity_group()],
+            ..ClusterMap::default()
+        };
+        for id in 0..15 {
+            let node = insert_node(&mut map, id, &format!("r{}", id % 2), [id], 1);
+            node.endpoints = vec![format!("tcp:127.0.0.1:{}", 7000 + id)];
         }
+        map
     }
 
     fn stripe_with_overrides(overrides: Vec<PlacementOverride>) -> StripeRow {
-        let id = StripeId {
-            meta_group: MetaGroupId(1),
-            lease: LeaseId(1),
-            counter: 1,
-        };
-        let digests = [Digest([0; 16]); TOTAL_SHARDS];
         StripeRow {
-            id,
-            group: PlacementGroupId(0),
             epoch: Epoch(3),
-            data_bytes: 1,
-            live_bytes: 1,
-            digests,
             overrides,
+            ..sample_stripe(1)
         }
     }
 

@@ -230,48 +230,14 @@ impl ClusterMap {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::map::{Disk, DiskState, Node, NodeState};
+    use crate::fixtures::{add_nodes, sample_stripe};
+    use crate::map::{DiskState, NodeState};
     use crate::{plan, rebalance};
     use tenfour_types::{Digest, Epoch, LeaseId, MetaGroupId, PlacementGroupId, StripeId};
 
-    fn add_nodes(map: &mut ClusterMap, node_ids: std::ops::RangeInclusive<u32>) {
-        for id in node_ids {
-            let node = Node {
-                endpoints: Vec::new(),
-                rack: "r".to_owned(),
-                state: NodeState::Up,
-            };
-            map.nodes.insert(NodeId(id), node);
-            map.disks.insert(
-                DiskId(id),
-                Disk {
-                    node: NodeId(id),
-                    weight: 1,
-                    state: DiskState::Up,
-                },
-            );
-        }
-    }
-
     /// Returns a stripe whose shards are placed round-robin on the given nodes.
     fn stripe_on_nodes(map: &ClusterMap, node_ids: &[u32]) -> StripeRow {
-        let id = StripeId {
-            meta_group: MetaGroupId(1),
-            lease: LeaseId(1),
-            counter: 7,
-        };
-        let digests = [Digest([0; 16]); 14];
-        let group = PlacementGroupId(0);
-        let epoch = Epoch(1);
-        let mut row = StripeRow {
-            id,
-            group,
-            epoch,
-            data_bytes: 1,
-            live_bytes: 1,
-            digests,
-            overrides: Vec::new(),
-        };
+        let mut row = sample_stripe(7);
         let make_override = |index: ShardIndex| PlacementOverride {
             index,
             disk: DiskId(node_ids[index.get() % node_ids.len()]),

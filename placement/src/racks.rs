@@ -48,24 +48,14 @@ impl ClusterMap {
 
 #[cfg(test)]
 mod tests {
-    use crate::{ClusterMap, Disk, DiskState, Node, NodeState, plan};
-    use tenfour_types::{DiskId, NodeId, Shape};
+    use crate::fixtures::insert_node;
+    use crate::{ClusterMap, NodeState, plan};
+    use tenfour_types::{NodeId, Shape};
 
     fn fourteen_nodes_in_racks(rack_count: u32) -> ClusterMap {
         let mut map = ClusterMap::default();
         for id in 0..14 {
-            let node = Node {
-                endpoints: Vec::new(),
-                rack: format!("r{}", id % rack_count),
-                state: NodeState::Up,
-            };
-            let disk = Disk {
-                node: NodeId(id),
-                weight: 1,
-                state: DiskState::Up,
-            };
-            map.nodes.insert(NodeId(id), node);
-            map.disks.insert(DiskId(id), disk);
+            insert_node(&mut map, id, &format!("r{}", id % rack_count), [id], 1);
         }
         map.groups = plan(&map, 8);
         map

@@ -109,55 +109,20 @@ pub fn tolerance_with_even_spread(node_count: usize, shape: Shape) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::map::{Disk, DiskState, Node, NodeState};
+    use crate::fixtures::{add_nodes, sample_stripe};
+    use crate::map::{Disk, DiskState, NodeState};
     use crate::{plan, rebalance};
-    use tenfour_types::{
-        Digest, Epoch, LeaseId, MetaGroupId, PlacementGroupId, PlacementOverride, StripeId,
-    };
+    use tenfour_types::PlacementOverride;
 
     fn make_map(node_count: u32) -> ClusterMap {
         let mut map = ClusterMap::default();
-        for id in 1..=node_count {
-            let node = Node {
-                endpoints: Vec::new(),
-                rack: "r".to_owned(),
-                state: NodeState::Up,
-            };
-            map.nodes.insert(NodeId(id), node);
-            let disk = Disk {
-                node: NodeId(id),
-                weight: 1,
-                state: DiskState::Up,
-            };
-            map.disks.insert(DiskId(id), disk);
-        }
+        add_nodes(&mut map, 1..=node_count);
         map.groups = plan(&map, 4);
         map
     }
 
-    fn sample_stripe() -> StripeRow {
-        let id = StripeId {
-            meta_group: MetaGroupId(1),
-            lease: LeaseId(1),
-            counter: 1,
-        };
-        let digests = [Digest([0; 16]); 14];
-        let overrides = Vec::new();
-        let group = PlacementGroupId(0);
-        let epoch = Epoch(1);
-        StripeRow {
-            id,
-            group,
-            epoch,
-            data_bytes: 1,
-            live_bytes: 1,
-            digests,
-            overrides,
-        }
-    }
-
     fn missing_count_and_tolerance(map: &ClusterMap) -> (usize, Option<usize>) {
-        let stripe_redundancy = map.redundancy(&sample_stripe());
+        let stripe_redundancy = map.redundancy(&sample_stripe(1));
         (
             stripe_redundancy.missing_count,
             stripe_redundancy.node_tolerance,
@@ -210,17 +175,17 @@ mod tests {
             .flat_map(|group| &mut group.slots)
             .for_each(|slot| slot.sources.clear());
         assert_eq!(missing_count_and_tolerance(&map), (0, Some(4)));
-        assert!(map.redundancy(&sample_stripe()).is_fully_redundant());
+        assert!(map.redundancy(&sample_stripe(1)).is_fully_redundant());
     }
 
     #[test]
     fn misplaced_shard_is_available_but_sharing_a_node_reduces_tolerance() {
         let map = make_map(14);
         let home_disk = map
-            .home_disk_of(&sample_stripe(), ShardIndex::new(3).unwrap())
+            .home_disk_of(&sample_stripe(1), ShardIndex::new(3).unwrap())
             .unwrap();
         let other_shard_disk = map
-            .home_disk_of(&sample_stripe(), ShardIndex::new(4).unwrap())
+            .home_disk_of(&sample_stripe(1), ShardIndex::new(4).unwrap())
             .unwrap();
         assert_ne!(home_disk, other_shard_disk);
         let overrides = vec![PlacementOverride {
@@ -229,7 +194,7 @@ mod tests {
         }];
         let redundancy = map.redundancy(&StripeRow {
             overrides,
-            ..sample_stripe()
+            ..sample_stripe(1)
         });
         assert_eq!(
             (

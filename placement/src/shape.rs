@@ -146,33 +146,16 @@ impl ClusterMap {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::map::{Disk, Node};
+    use crate::fixtures::{add_nodes, insert_node, sample_stripe};
     use crate::{Tolerance, moves_between, plan, reassign_lost_slots, rebalance};
     use tenfour_types::{
-        Digest, DiskId, Epoch, LeaseId, MetaGroupId, NodeId, PlacementGroupId, PlacementOverride,
-        ShardIndex, StripeId, StripeRow, Wire,
+        Digest, DiskId, NodeId, PlacementGroupId, PlacementOverride, ShardIndex, StripeRow, Wire,
     };
 
     fn add_node(map: &mut ClusterMap, node_id: u32, disk_count: u32) {
-        let endpoints = Vec::new();
         let rack = format!("r{}", node_id % 2);
-        let state = NodeState::Up;
-        map.nodes.insert(
-            NodeId(node_id),
-            Node {
-                endpoints,
-                rack,
-                state,
-            },
-        );
-        for disk_number in 0..disk_count {
-            let disk = Disk {
-                node: NodeId(node_id),
-                weight: 1 + node_id % 2,
-                state: DiskState::Up,
-            };
-            map.disks.insert(DiskId(100 * node_id + disk_number), disk);
-        }
+        let disk_ids = 100 * node_id..100 * node_id + disk_count;
+        insert_node(map, node_id, &rack, disk_ids, 1 + node_id % 2);
     }
 
     fn make_map(node_count: u32, disks_per_node: u32, target_node_tolerance: u8) -> ClusterMap {
@@ -290,17 +273,9 @@ mod tests {
         };
         for group in (0..32).map(PlacementGroupId) {
             let mut row = StripeRow {
-                id: StripeId {
-                    meta_group: MetaGroupId(1),
-                    lease: LeaseId(1),
-                    counter: 1,
-                },
                 group,
-                epoch: Epoch(1),
-                data_bytes: 1,
-                live_bytes: 1,
                 digests: std::array::from_fn(digest_of_shard),
-                overrides: Vec::new(),
+                ..sample_stripe(1)
             };
             assert_eq!(
                 ShardIndex::all()
@@ -333,17 +308,9 @@ mod tests {
         digests[9] = StripeRow::OMITTED_DIGEST;
         for group in (0..32).map(PlacementGroupId) {
             let mut row = StripeRow {
-                id: StripeId {
-                    meta_group: MetaGroupId(1),
-                    lease: LeaseId(1),
-                    counter: 1,
-                },
                 group,
-                epoch: Epoch(1),
-                data_bytes: 1,
-                live_bytes: 1,
                 digests,
-                overrides: Vec::new(),
+                ..sample_stripe(1)
             };
             row.overrides = row
                 .shards()
@@ -373,20 +340,7 @@ mod tests {
             target_node_tolerance,
             ..ClusterMap::default()
         };
-        for id in 0..node_count {
-            let node = crate::Node {
-                endpoints: Vec::new(),
-                rack: String::new(),
-                state: NodeState::Up,
-            };
-            let disk = crate::Disk {
-                node: tenfour_types::NodeId(id),
-                weight: 1,
-                state: DiskState::Up,
-            };
-            map.nodes.insert(disk.node, node);
-            map.disks.insert(tenfour_types::DiskId(id), disk);
-        }
+        add_nodes(&mut map, 0..node_count);
         map
     }
 

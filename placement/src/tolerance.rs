@@ -204,26 +204,15 @@ impl ClusterMap {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::map::{Disk, DiskState, Node, NodeState};
+    use crate::fixtures::insert_node;
+    use crate::map::DiskState;
     use crate::{plan, rebalance};
 
     fn make_map(disks_per_node: &[usize]) -> ClusterMap {
         let mut map = ClusterMap::default();
         for (node_id, disk_count) in (1..).zip(disks_per_node) {
-            let node = Node {
-                endpoints: Vec::new(),
-                rack: "r".to_owned(),
-                state: NodeState::Up,
-            };
-            map.nodes.insert(NodeId(node_id), node);
-            for disk_number in 0..*disk_count as u32 {
-                let disk = Disk {
-                    node: NodeId(node_id),
-                    weight: 1,
-                    state: DiskState::Up,
-                };
-                map.disks.insert(DiskId(100 * node_id + disk_number), disk);
-            }
+            let disk_ids = (100 * node_id..).take(*disk_count);
+            insert_node(&mut map, node_id, "r", disk_ids, 1);
         }
         map.groups = plan(&map, 16);
         map

@@ -334,26 +334,13 @@ impl<'a> UnavailableDisks<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tenfour_placement::{Disk, DiskState, Node, NodeState};
+    use tenfour_placement::fixtures::insert_node;
 
     #[test]
     fn reconnected_node_does_not_raise_tolerance_required_of_running_write() {
         let mut map = ClusterMap::default();
         for id in 0..7 {
-            let node = Node {
-                endpoints: Vec::new(),
-                rack: "r".to_owned(),
-                state: NodeState::Up,
-            };
-            map.nodes.insert(NodeId(id), node);
-            for disk_number in 0..3 {
-                let disk = Disk {
-                    node: NodeId(id),
-                    weight: 1,
-                    state: DiskState::Up,
-                };
-                map.disks.insert(DiskId(3 * id + disk_number), disk);
-            }
+            insert_node(&mut map, id, "r", 3 * id..3 * id + 3, 1);
         }
         let unavailable_disks_for = |connected_node_count: u32| UnavailableDisks {
             map: &map,

@@ -353,7 +353,8 @@ fn no_placement_reason(map: &ClusterMap) -> &'static str {
 mod tests {
     use super::*;
     use std::collections::{BTreeMap, BTreeSet};
-    use tenfour_placement::{Disk, DiskState, Node, NodeState, free_capacity, plan};
+    use tenfour_placement::fixtures::add_nodes;
+    use tenfour_placement::{free_capacity, plan};
     use tenfour_types::shard_service::DiskStatus;
 
     /// Places stripes until one spans fewer than 14 nodes. Returns the number of stripes placed
@@ -418,22 +419,7 @@ mod tests {
     #[test]
     fn stripes_span_14_nodes_as_long_as_possible_on_unequal_disks() {
         let mut map = ClusterMap::default();
-        for id in 0..20 {
-            let node = Node {
-                endpoints: Vec::new(),
-                rack: "r".to_owned(),
-                state: NodeState::Up,
-            };
-            map.nodes.insert(NodeId(id), node);
-            map.disks.insert(
-                DiskId(id),
-                Disk {
-                    node: NodeId(id),
-                    weight: 1,
-                    state: DiskState::Up,
-                },
-            );
-        }
+        add_nodes(&mut map, 0..20);
         map.groups = plan(&map, 256);
         // The disks differ in capacity but have equal weights, so the placement groups alone would
         // fill the small disks first.

@@ -177,46 +177,18 @@ impl<'a> RepairAssignment<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tenfour_placement::{Disk, DiskState, Node, PlacementGroup};
-    use tenfour_types::{Digest, Epoch, LeaseId, MetaGroupId, NodeId, PlacementOverride, StripeId};
+    use tenfour_placement::DiskState;
+    use tenfour_placement::fixtures::{add_nodes, identity_group, sample_stripe};
+    use tenfour_types::{NodeId, PlacementOverride};
 
     fn test_cluster_map() -> ClusterMap {
         let mut map = ClusterMap::default();
-        for id in 0..15 {
-            let node = Node {
-                endpoints: Vec::new(),
-                rack: "r".to_owned(),
-                state: NodeState::Up,
-            };
-            map.nodes.insert(NodeId(id), node);
-            map.disks.insert(
-                DiskId(id),
-                Disk {
-                    node: NodeId(id),
-                    weight: 1,
-                    state: DiskState::Up,
-                },
-            );
-        }
-        let make_slot = |id: usize| Slot {
-            disk: DiskId(id as u32),
-            sources: Vec::new(),
-        };
-        map.groups = vec![
-            PlacementGroup {
-                slots: std::array::from_fn(make_slot)
-            };
-            2
-        ];
+        add_nodes(&mut map, 0..15);
+        map.groups = vec![identity_group(); 2];
         map
     }
 
     fn stripe_row(placement_group_id: u32, overrides: &[(usize, u32)]) -> StripeRow {
-        let id = StripeId {
-            meta_group: MetaGroupId(1),
-            lease: LeaseId(1),
-            counter: 1,
-        };
         let overrides = overrides
             .iter()
             .map(|(index, disk_id)| PlacementOverride {
@@ -224,15 +196,10 @@ mod tests {
                 disk: DiskId(*disk_id),
             })
             .collect();
-        let digests = [Digest([0; 16]); 14];
         StripeRow {
-            id,
             group: PlacementGroupId(placement_group_id),
-            epoch: Epoch(1),
-            data_bytes: 1,
-            live_bytes: 1,
-            digests,
             overrides,
+            ..sample_stripe(1)
         }
     }
 

@@ -275,53 +275,16 @@ fn to_shard_error(error: FetchError) -> ShardError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tenfour_placement::{Disk, DiskState, Node, NodeState, PlacementGroup, Slot};
+    use tenfour_placement::NodeState;
+    use tenfour_placement::fixtures::{add_nodes, identity_group, sample_stripe};
     use tenfour_types::limits::TOTAL_SHARDS;
-    use tenfour_types::{Digest, Epoch, LeaseId, MetaGroupId, PlacementGroupId, StripeId};
 
     /// Returns a map of fourteen nodes with one disk each, and one placement group that spans them.
     fn test_cluster_map() -> ClusterMap {
         let mut map = ClusterMap::default();
-        for id in 0..TOTAL_SHARDS as u32 {
-            let node = Node {
-                endpoints: Vec::new(),
-                rack: "r".to_owned(),
-                state: NodeState::Up,
-            };
-            map.nodes.insert(NodeId(id), node);
-            map.disks.insert(
-                DiskId(id),
-                Disk {
-                    node: NodeId(id),
-                    weight: 1,
-                    state: DiskState::Up,
-                },
-            );
-        }
-        let make_slot = |id: usize| Slot {
-            disk: DiskId(id as u32),
-            sources: Vec::new(),
-        };
-        map.groups = vec![PlacementGroup {
-            slots: std::array::from_fn(make_slot),
-        }];
+        add_nodes(&mut map, 0..TOTAL_SHARDS as u32);
+        map.groups = vec![identity_group()];
         map
-    }
-
-    fn stripe_row(counter: u64) -> StripeRow {
-        StripeRow {
-            id: StripeId {
-                meta_group: MetaGroupId(1),
-                lease: LeaseId(1),
-                counter,
-            },
-            group: PlacementGroupId(0),
-            epoch: Epoch(1),
-            data_bytes: 1,
-            live_bytes: 1,
-            digests: [Digest([0; 16]); TOTAL_SHARDS],
-            overrides: Vec::new(),
-        }
     }
 
     #[test]
@@ -333,7 +296,7 @@ mod tests {
             let node_ids = helper_candidates(
                 feature_level,
                 &map,
-                &stripe_row(stripe_counter),
+                &sample_stripe(stripe_counter),
                 lost_index,
                 |disk| *disk == DiskId(4),
             );

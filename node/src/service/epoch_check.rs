@@ -174,7 +174,8 @@ impl LatestMap {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tenfour_placement::{Disk, Node, plan, rebalance};
+    use tenfour_placement::fixtures::add_nodes;
+    use tenfour_placement::{plan, rebalance};
 
     const LOCAL_DISK: DiskId = DiskId(1);
 
@@ -184,26 +185,9 @@ mod tests {
             epoch: Epoch(5),
             ..ClusterMap::default()
         };
-        (1..=node_count).for_each(|id| add_node(&mut map, id));
+        add_nodes(&mut map, 1..=node_count);
         map.groups = plan(&map, 16);
         map
-    }
-
-    fn add_node(map: &mut ClusterMap, node_id: u32) {
-        let node = Node {
-            endpoints: Vec::new(),
-            rack: "r".to_owned(),
-            state: NodeState::Up,
-        };
-        map.nodes.insert(NodeId(node_id), node);
-        map.disks.insert(
-            DiskId(node_id),
-            Disk {
-                node: NodeId(node_id),
-                weight: 1,
-                state: DiskState::Up,
-            },
-        );
     }
 
     fn advance_epoch(
@@ -240,7 +224,7 @@ mod tests {
         // Double the number of nodes, so that slots move off every existing node. A single new node
         // might take over only the poisoned disk's slots.
         advance_epoch(&epoch_check, &mut map, |map| {
-            (15..=28).for_each(|id| add_node(map, id));
+            (15..=28).for_each(|id| add_nodes(map, [id]));
             map.groups = rebalance(&map.groups, map);
         });
         assert_eq!(map.epoch, Epoch(8));

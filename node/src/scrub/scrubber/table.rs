@@ -146,27 +146,14 @@ fn expected_shard_keys(map: &ClusterMap, row: &StripeRow, disk_id: DiskId) -> Ve
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tenfour_placement::{PlacementGroup, Slot};
-    use tenfour_types::{
-        Digest, Epoch, LeaseId, MetaGroupId, PlacementGroupId, PlacementOverride, StripeId,
-    };
+    use tenfour_placement::fixtures::{identity_group, sample_stripe};
+    use tenfour_types::{Digest, PlacementGroupId, PlacementOverride};
 
     #[test]
     fn expected_shards_follow_placement() {
-        let make_slot = |id: usize| Slot {
-            disk: DiskId(id as u32),
-            sources: Vec::new(),
-        };
         let mut map = ClusterMap {
-            groups: vec![PlacementGroup {
-                slots: std::array::from_fn(make_slot),
-            }],
+            groups: vec![identity_group()],
             ..ClusterMap::default()
-        };
-        let stripe_id = StripeId {
-            meta_group: MetaGroupId(1),
-            lease: LeaseId(1),
-            counter: 1,
         };
         let digests = std::array::from_fn(|index| Digest([index as u8; 16]));
         let overrides = vec![PlacementOverride {
@@ -174,13 +161,9 @@ mod tests {
             disk: DiskId(4),
         }];
         let row = StripeRow {
-            id: stripe_id,
-            group: PlacementGroupId(0),
-            epoch: Epoch(1),
-            data_bytes: 1,
-            live_bytes: 1,
             digests,
             overrides,
+            ..sample_stripe(1)
         };
         let shards_on = |map: &ClusterMap, disk_id| {
             expected_shard_keys(map, &row, DiskId(disk_id))
