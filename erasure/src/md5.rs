@@ -371,7 +371,8 @@ mod tests {
         fn combined_update_gives_correct_md5_and_crc(length in 0..2000_usize, split_points: [prop::sample::Index; 2]) {
             let bytes = test_bytes(length, 3);
             let [a, b] = split_points.map(|split_point| split_point.index(length + 1));
-            let (mut md5, mut crc) = (Md5::new(), 0);
+            let mut md5 = Md5::new();
+            let mut crc = 0;
             for chunk in [&bytes[..a.min(b)], &bytes[a.min(b)..a.max(b)], &bytes[a.max(b)..]] {
                 crc = md5.update_with_crc(chunk, crc);
             }

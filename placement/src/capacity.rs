@@ -358,7 +358,8 @@ mod tests {
 
         #[test]
         fn estimate_matches_simulated_fill(free in prop::collection::vec(200u64..2000, 1..30)) {
-            let (estimated_stripes, stored_stripes) = (full_shape_capacity(&free).shard_bytes / TOTAL_SHARDS as u64, simulate_fill(&free));
+            let estimated_stripes = full_shape_capacity(&free).shard_bytes / TOTAL_SHARDS as u64;
+            let stored_stripes = simulate_fill(&free);
             prop_assert!(estimated_stripes.abs_diff(stored_stripes) <= 20 + stored_stripes / 50, "{} stripes estimated, {} stored", estimated_stripes, stored_stripes);
         }
     }

@@ -305,7 +305,8 @@ mod tests {
             let make_id = |(group, lease, counter): (u16, u64, u64)| StripeId {
                 meta_group: MetaGroupId(group), lease: LeaseId(lease & LEASE_ID_MASK), counter,
             };
-            let (a, b) = (make_id(a), make_id(b));
+            let a = make_id(a);
+            let b = make_id(b);
             prop_assert_eq!(StripeId::from_bytes(a.to_bytes()), a);
             prop_assert_eq!(a.cmp(&b), a.to_bytes().cmp(&b.to_bytes()));
         }

@@ -1,6 +1,5 @@
 //! The shard service protocol, which a storage node serves over RDMA. Its client is a gateway, or
-//! another node that is repairing shards. A *grant* gives the peer RDMA access to a range of
-//! memory.
+//! another node that is repairing shards.
 //!
 //! **Storing a shard** takes one round trip and no request message. The node grants the client
 //! write access to several staging slots in advance. Each slot is a buffer for one shard. The

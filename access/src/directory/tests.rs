@@ -1,7 +1,4 @@
 //! Tests of IAM directory operations against a mock store.
-//!
-//! An access key that appears in no user's document gets an *implicit user*, which has no stored
-//! document until it is persisted.
 
 use super::*;
 use crate::session::SessionSubject;

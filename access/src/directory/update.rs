@@ -322,10 +322,12 @@ mod tests {
         fn incremental_updates_match_full_load(
             batches in prop::collection::vec(prop::collection::vec((0..9, 0..6usize, 0..6usize, 0..5usize), 1..4), 1..25),
         ) {
-            let (mut keys, mut documents) = (BTreeMap::new(), BTreeMap::new());
+            let mut keys = BTreeMap::new();
+            let mut documents = BTreeMap::new();
             let mut directory = Directory::default();
             for batch in batches {
-                let (mut changed_keys, mut changed_documents) = (BTreeSet::new(), BTreeSet::new());
+                let mut changed_keys = BTreeSet::new();
+                let mut changed_documents = BTreeSet::new();
                 for (change_type, name_index, other_name_index, variant_index) in batch {
                     if change_type < 5 {
                         keys.insert(USER_AND_KEY_NAMES[name_index], (variant_index > 0).then(|| make_credential(name_index, other_name_index, variant_index)));

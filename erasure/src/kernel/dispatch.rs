@@ -49,7 +49,8 @@ macro_rules! kernel {
                 outputs: &[*mut u8; 4],
                 bytes: usize,
             ) {
-                let (third_basis_coefficients, rows) = (plan.third_basis_coefficients, &plan.rows);
+                let third_basis_coefficients = plan.third_basis_coefficients;
+                let rows = &plan.rows;
                 // SAFETY: the caller meets the requirements of `generic::correct`, and the target
                 // features are enabled.
                 unsafe { generic::correct::<V, COLLINEAR, STREAM>(sources, third_basis_coefficients, rows, outputs, bytes) };

@@ -246,7 +246,8 @@ mod tests {
             step_sizes in (1..4 * PACKAGE_PLAINTEXT_BYTES, 1..2 * PACKAGE_BYTES, 1..5_usize),
             corruption_index: Option<prop::sample::Index>,
         ) {
-            let (key, plaintext): (_, Vec<u8>) = (DataKey::random(), (0..size).map(|offset| (offset / 7) as u8).collect());
+            let key = DataKey::random();
+            let plaintext: Vec<u8> = (0..size).map(|offset| (offset / 7) as u8).collect();
             let extent = Extent { stripe: STRIPE_ID, offset: 5, bytes: size as u32 };
             let mut ciphertext = key.extent_encryptor(STRIPE_ID, 5).encrypt_extent(&plaintext);
             let [a, b] = range_bounds.map(|end| end.index(size));

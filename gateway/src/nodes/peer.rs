@@ -1,9 +1,6 @@
 //! A `Peer` keeps one storage node connected for as long as the node is in the cluster map. It
 //! connects, dispatches responses and reconnects.
 //!
-//! On each connection, the node grants *staging slots*, which are buffers that each receive one
-//! shard. A *credit* is the right to write to one of them.
-//!
 //! In a large cluster, an unused node is *dormant*, which means that it stays disconnected until a
 //! request needs it ([`Dormancy`]).
 

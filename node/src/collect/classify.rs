@@ -1,8 +1,6 @@
 //! Classifies the shards stored on a disk as garbage or needed, using their stripes' metadata rows
 //! and the cluster map. Terms:
 //!
-//! - A *copy* is one shard as stored on one disk.
-//!
 //! Invariant: the decision to tombstone a copy always uses a cluster map that was fetched after the
 //! stripe rows. The map may therefore be newer than a row. This is safe for two reasons:
 //!

@@ -1,7 +1,5 @@
 //! Speeds up garbage collection by skipping the shards that are on their home disk. Terms:
 //!
-//! - A *copy* is one shard as stored on one disk.
-//!
 //! Nearly all copies are on their home disk. To recognise them, one metadata query lists the
 //! stripes in the disk's placement groups. That query covers thousands of copies. Only the
 //! remaining copies need a separate lookup of their stripe.

@@ -224,7 +224,7 @@ mod tests {
         // Double the number of nodes, so that slots move off every existing node. A single new node
         // might take over only the poisoned disk's slots.
         advance_epoch(&epoch_check, &mut map, |map| {
-            (15..=28).for_each(|id| add_nodes(map, [id]));
+            add_nodes(map, 15..=28);
             map.groups = rebalance(&map.groups, map);
         });
         assert_eq!(map.epoch, Epoch(8));

@@ -7,8 +7,6 @@
 //! to the log again (see `moves`). A victim's tombstone is appended again only if the record that
 //! it deletes is still on the disk. I/O is rate-limited unless the disk is nearly full.
 //!
-//! Segment files are reused. Each use of a file is a *generation*, and has its own `generation_id`.
-//!
 //! While the shard index is being rebuilt, the compactor cannot tell which records are live. It
 //! scans segments into the index instead (see `backfill`).
 //!

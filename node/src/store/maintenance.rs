@@ -5,9 +5,8 @@
 //! - Writes checkpoints of the shard index.
 //! - When idle, checks that the disk's directory still exists.
 //!
-//! Each use of a segment file is a *generation*. A disk numbers its generations consecutively, and
-//! that number is the generation's *order*. A *write head* is a segment that is open for appends,
-//! with its current write position.
+//! `generation_journal` defines generations and their order. A *write head* is a segment that is
+//! open for appends, with its current write position.
 //!
 //! Invariants:
 //!

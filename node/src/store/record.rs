@@ -12,9 +12,9 @@
 //!    128  entries of 56 bytes: stripe [16] | index u8 | zero [7] | digest [16] | copy's segment generation u64 | copy's sequence u64
 //! ```
 //!
-//! A *copy* is one record of a shard. A tombstone identifies the copy that it deletes by generation
-//! id and sequence number. It therefore cannot delete a later copy of the same shard. It can be
-//! dropped once the copy's segment has been recycled.
+//! A tombstone identifies the copy that it deletes by generation id and sequence number. It
+//! therefore cannot delete a later copy of the same shard. It can be dropped once the copy's
+//! segment has been recycled.
 //!
 //! Invariant: in a [`VerifiedRecord`], the header, the checksum table and the payload are
 //! consistent with each other.
@@ -279,9 +279,11 @@ mod tests {
             let mut memory = vec![0xaa; record_bytes(bytes)];
             memory[start..start + bytes].iter_mut().zip(1u8..=251).for_each(|(byte, value)| *byte = value);
             let sums = block_sums(&memory[start..start + bytes]).to_vec();
-            let (stripe, index) = (sample_tombstone(7).key.stripe, ShardIndex::new(3).unwrap());
+            let stripe = sample_tombstone(7).key.stripe;
+            let index = ShardIndex::new(3).unwrap();
             let digest = shard_digest(stripe, index, bytes as u32, &sums);
-            let (epoch, disk_id) = (Epoch(9), DiskId(5));
+            let epoch = Epoch(9);
+            let disk_id = DiskId(5);
             let header = ShardHeader { stripe, index, payload_bytes: bytes as u32, epoch, disk: disk_id, digest };
             prop_assert!(VerifiedRecord::from_verified_payload(vec![0; record_bytes(bytes) - 1], header, &sums).is_none());
             prop_assert!(VerifiedRecord::from_verified_payload(memory.clone(), header, &sums[1..]).is_none());

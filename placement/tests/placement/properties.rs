@@ -978,7 +978,8 @@ proptest! {
                 let shards_on_disk = |id| stripe_disks.iter().filter(|&&disk| disk == id).count();
                 for &(_, chosen_disk) in &substitutes {
                     for &other_disk in &usable_disks {
-                        let (chosen_node_shards, other_node_shards) = (shards_on_node(map.node_of(chosen_disk)), shards_on_node(map.node_of(other_disk)));
+                        let chosen_node_shards = shards_on_node(map.node_of(chosen_disk));
+                        let other_node_shards = shards_on_node(map.node_of(other_disk));
                         prop_assert!(chosen_node_shards <= other_node_shards + 1, "{} shards on the node of substitute {}, but {} on the node of disk {}", chosen_node_shards, chosen_disk, other_node_shards, other_disk);
                         if map.node_of(chosen_disk) == map.node_of(other_disk) {
                             prop_assert!(shards_on_disk(chosen_disk) <= shards_on_disk(other_disk) + 1);

@@ -234,7 +234,8 @@ fn join_or_start_lookup<F: Future<Output = LookupResult> + Send + 'static>(
             cached_addresses: cached_addresses.clone(),
         },
     );
-    let (name, lookup_future) = (name.to_owned(), resolver(name.to_owned()));
+    let lookup_future = resolver(name.to_owned());
+    let name = name.to_owned();
     tokio::spawn(async move {
         let result = lookup_future.await;
         if let (Ok(addresses), Some(entry)) = (&result, ADDRESS_CACHE.lock().get_mut(&name)) {

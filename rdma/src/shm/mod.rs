@@ -10,9 +10,8 @@
 //! that the other relies on. The file descriptors are passed over a Unix socket, after both ends
 //! have authenticated with the cluster key. The socket closes when the peer dies for any reason.
 //!
-//! The *initiator* posts an operation, and the *responder* executes it. A *grant* is the
-//! responder's permission for the initiator to access a range of the responder's memory. A WRITE or
-//! READ copies its data only once.
+//! The *initiator* posts an operation, and the *responder* executes it. A WRITE or READ copies its
+//! data only once.
 //!
 //! - WRITE: the responder checks the grant and copies from the initiator's pool. Because the
 //!   responder does the copy, even a stalled initiator cannot touch the destination after its grant

@@ -4,10 +4,9 @@
 //! A stream carries frames ([`frame`]) in both directions. Each end interleaves its own requests
 //! with its responses to the peer's requests.
 //!
-//! A *grant* permits the peer to access a range of local memory. The end that receives a request
-//! checks it against the connection's grants before accepting any payload. It then reads the
-//! payload directly into the granted memory. Executed requests are acknowledged in order and in
-//! batches.
+//! The end that receives a request checks it against the connection's grants before accepting any
+//! payload. It then reads the payload directly into the granted memory. Executed requests are
+//! acknowledged in order and in batches.
 //!
 //! Limitations: revoking a grant may have to wait for a `read(2)` into the granted memory to
 //! return, because that call cannot be interrupted. An unresponsive peer is detected only by the

@@ -1,5 +1,5 @@
 //! Handles incoming frames: executes the peer's requests, and processes the responses to this end's
-//! requests. A *grant* permits the peer to access a range of local memory.
+//! requests.
 //!
 //! Invariant: a WRITE's payload is written only to memory whose grant was checked beforehand and is
 //! still valid.

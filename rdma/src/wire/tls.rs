@@ -537,7 +537,9 @@ mod tests {
             lengths in prop::collection::vec(0usize..60_000, 1..6), limit in 1usize..100_000, max_read_bytes in 1usize..200_000,
         ) {
             let parts: Vec<Vec<u8>> = lengths.iter().map(|bytes| vec![*bytes as u8; *bytes]).collect();
-            let ([(mut sealer, _), (_, mut opener)], plaintext, mut records) = (connect_and_split_ends(), parts.concat(), Vec::new());
+            let [(mut sealer, _), (_, mut opener)] = connect_and_split_ends();
+            let plaintext = parts.concat();
+            let mut records = Vec::new();
             let consumed = sealer.seal(parts.iter().map(Vec::as_slice), limit, &mut records);
             prop_assert!(consumed >= limit.min(plaintext.len()) && consumed < limit + PLAINTEXT_BYTES_MAX);
             prop_assert_eq!(sealer.seal([&plaintext[consumed..]], usize::MAX, &mut records), plaintext.len() - consumed);
@@ -546,7 +548,8 @@ mod tests {
 
         #[test]
         fn a_modified_record_is_rejected(offset in TLS_RECORD_HEADER_BYTES..1022, bit in 0u8..8) {
-            let ([(mut sealer, _), (_, mut opener)], mut records) = (connect_and_split_ends(), Vec::new());
+            let [(mut sealer, _), (_, mut opener)] = connect_and_split_ends();
+            let mut records = Vec::new();
             sealer.seal([&[3; 1000][..]], usize::MAX, &mut records);
             records[offset] ^= 1 << bit;
             prop_assert_eq!(decrypt_records(&mut opener, &records, usize::MAX).unwrap_err().kind(), io::ErrorKind::InvalidData);

@@ -1,8 +1,7 @@
 //! The shard index's entry types and their encodings.
 //!
-//! Segment files are recycled, and each use of one is a *generation*. A disk numbers its
-//! generations consecutively as it starts them, and that number is the generation's *order*. The
-//! *gap* is the part of the log that an index rebuild has not scanned yet ([`UnindexedRange`]).
+//! `generation_journal` defines generations and their order. The *gap* is the part of the log that
+//! an index rebuild has not scanned yet ([`UnindexedRange`]).
 
 use crate::store::fields::FieldReader;
 use crate::store::segment::SegmentHeader;

@@ -2,8 +2,7 @@
 //! A verification checks a whole shard without returning data. Fetches are read concurrently, in
 //! batches.
 //!
-//! A *copy* is a shard as stored on one disk, in one record of a segment file. The record's first
-//! disk block is its header block, which holds:
+//! A record's first disk block is its header block, which holds:
 //!
 //! - a stamp, with the segment's generation id and the record's sequence number;
 //! - the shard header, which identifies the shard;

@@ -1,7 +1,7 @@
 //! Decides when read failures take a disk out of service.
 //!
-//! A *copy* is a shard as stored on this disk. A single unreadable copy indicates a bad sector, and
-//! the shard is rebuilt elsewhere on the same disk.
+//! A single unreadable copy indicates a bad sector, and the shard is rebuilt elsewhere on the same
+//! disk.
 //!
 //! Several unreadable copies within a day indicate a failing disk. Rebuilding shards on such a disk
 //! is pointless, because it would lose them again. Each copy counts once, however often its read is

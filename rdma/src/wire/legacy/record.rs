@@ -217,7 +217,9 @@ mod tests {
         ) {
             let parts: Vec<Vec<u8>> = parts.iter().map(|bytes| vec![*bytes as u8; *bytes]).collect();
             let plaintext = parts.concat();
-            let ((mut sealer, mut opener), mut stream, mut total_consumed) = (cipher_pair(), Vec::new(), 0);
+            let (mut sealer, mut opener) = cipher_pair();
+            let mut stream = Vec::new();
+            let mut total_consumed = 0;
             while total_consumed < plaintext.len() {
                 let rest = parts.iter().scan(total_consumed, |bytes_to_skip, part| {
                     let skipped_bytes = part.len().min(*bytes_to_skip);
@@ -233,7 +235,8 @@ mod tests {
 
         #[test]
         fn modified_record_is_rejected(position in any::<prop::sample::Index>(), bit in 0u8..8) {
-            let ((mut sealer, mut opener), mut stream) = (cipher_pair(), Vec::new());
+            let (mut sealer, mut opener) = cipher_pair();
+            let mut stream = Vec::new();
             sealer.seal([&[3; 1000][..]], usize::MAX, &mut stream);
             stream[position.index(1020)] ^= 1 << bit;
             prop_assert!(decrypt_stream(&mut opener, &stream, usize::MAX).is_err());
