@@ -230,7 +230,7 @@ fn ensure_group_moved(
     Ok(())
 }
 
-/// Moves the metadata groups off `source_replica_id`, one at a time. Each group goes to the least
+/// Moves the metadata groups off replica `source`, one at a time. Each group goes to the least
 /// loaded replica that responds and does not host it yet. If there is no such replica, the group
 /// stays.
 pub(super) async fn move_all_groups_off(
