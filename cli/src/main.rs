@@ -1,9 +1,6 @@
 //! The `tenfour` binary.
 
-/// Replaces glibc's allocator. Requests allocate and free many buffers of a few KiB each, and
-/// glibc's allocator spent a sixth of a gateway's CPU time on them.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+use tenfour_allocator as _;
 
 fn main() -> std::process::ExitCode {
     tenfour_cli::program::main()

@@ -11,8 +11,6 @@ export CI=true
 export RUST_TEST_THREADS=4
 # Test processes live for seconds: zeroing huge pages costs them more than it saves.
 export MIMALLOC_ALLOW_THP=0
-# The compiler, whose allocator reads this, is 5% faster with huge pages.
-export MALLOC_CONF=thp:always,dirty_decay_ms:-1,muzzy_decay_ms:-1
 export CARGO_TERM_COLOR=never
 # Container images often disable Python's bytecode cache. Every start of the AWS CLI then compiles it again.
 unset PYTHONDONTWRITEBYTECODE

@@ -20,6 +20,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("rdma", "types"),
     ("outbound", "types"),
     ("console", ""),
+    ("allocator", ""),
     ("gpu", "types erasure"),
     ("metadata-client", "types placement rdma"),
     ("metadata", "types placement rdma metadata-client"),
@@ -41,7 +42,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("bench", "types access encryption erasure rdma metadata-client outbound kms gpu placement metadata \
          report ops remote gateway client daemon doctor"),
     ("cli", "types access encryption erasure rdma metadata-client outbound kms gpu placement metadata \
-         report node ops remote gateway api-rdma s3 admin client daemon doctor bench"),
+         report node ops remote gateway api-rdma s3 admin client daemon doctor bench allocator"),
     ("chaos", "types erasure placement rdma metadata-client metadata report node ops remote \
          gateway client daemon bench"),
     ("sim-kernel", ""),
