@@ -10,6 +10,7 @@ use crate::rails::order_endpoints_for_connect;
 use crate::verbs;
 use crate::{AdvertisedEndpoint, ConnectError, Endpoint, shm, tcp};
 use crate::{Provider, notices};
+use std::pin::Pin;
 use tenfour_types::Scaled;
 use tokio::time::timeout;
 
@@ -74,7 +75,7 @@ impl Domain {
             for endpoint in &resolved_endpoints {
                 result = timeout(
                     per_address_timeout,
-                    self.connect_to_address(endpoint, options.private_data.clone()),
+                    self.connect_boxed(endpoint, options.private_data.clone()),
                 )
                 .await
                 .unwrap_or(Err(ConnectError::Timeout));
@@ -91,6 +92,16 @@ impl Domain {
             ));
         }
         result
+    }
+
+    /// Keeps the handshakes of all providers from being compiled again in each crate that connects.
+    #[inline(never)]
+    fn connect_boxed<'a>(
+        &'a self,
+        peer_endpoint: &'a Endpoint,
+        private_data: Vec<u8>,
+    ) -> Pin<Box<dyn Future<Output = Result<Connection, ConnectError>> + Send + 'a>> {
+        Box::pin(self.connect_to_address(peer_endpoint, private_data))
     }
 
     async fn connect_to_address(

@@ -73,7 +73,7 @@ impl AsyncRuntime for SupervisedRuntime {
         let supervisor = SUPERVISOR.try_with(Supervisor::clone).unwrap_or_default();
         // Box the future, because openraft's futures are large. Each future that wraps an unboxed
         // one would reserve space for it again.
-        tokio::spawn(supervisor.supervise(Box::pin(future)))
+        tokio::spawn(supervisor.supervise(future.boxed()))
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {

@@ -1,5 +1,6 @@
 //! Background tasks that are aborted when their handle is dropped.
 
+use futures::FutureExt;
 use std::future::Future;
 use tokio::task::{JoinError, JoinHandle};
 
@@ -8,7 +9,8 @@ pub struct BackgroundTask<T = ()>(JoinHandle<T>);
 
 impl<T: Send + 'static> BackgroundTask<T> {
     pub fn spawn(future: impl Future<Output = T> + Send + 'static) -> Self {
-        Self(tokio::spawn(future))
+        // Tokio's task machinery is compiled again for each type of future.
+        Self(tokio::spawn(future.boxed()))
     }
 
     /// Waits for the task's result. Must not be called again once it has returned.
