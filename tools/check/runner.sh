@@ -38,7 +38,7 @@ start() { # NICENESS NAME COMMAND...
     [[ $mode != named || " ${only[*]} " == *" $name "* ]] || return 0
     # shellcheck disable=SC2016 # expanded by the inner shell
     nice -n "$niceness" timeout --verbose --kill-after=30 60m \
-        bash -c '"$@"; status=$?; printf "\nstage took %d s\n" $SECONDS; exit $status' "$name" "$@" \
+        bash -c 'printf -v TIMEFORMAT "\n%s" "stage took %0R s, with %0U + %0S s of CPU time"; time "$@"' "$name" "$@" \
         >"$logs/$name.log" 2>&1 </dev/null &
     pids[$name]=$!
 }
