@@ -579,6 +579,31 @@ fn client_falls_back_on_a_gateway_of_be64bb09() {
     });
 }
 
+/// That release's SDK names handles and batches by suffixes of the bucket name, which today's SDK
+/// does not send to today's gateway. Its benchmark verifies all that it reads.
+#[test]
+fn sdk_of_d580d240_works_with_this_gateway() {
+    let Some(release_binary) = find_installed_tool("released/d580d240/tenfour") else {
+        return;
+    };
+    let test_dir = TestDirectory::new();
+    let rdma_address = format!("127.0.0.1:{}", first_free_port(1));
+    let cluster = TestCluster::start(&test_dir, 1, &["--nodes", "3", "--rdma", &rdma_address]);
+    let short_run = "bench rdma --fabric shm --sizes 4KiB --concurrency 2 --seconds 1 --rounds 1";
+    for workload in [["--batch", "8"], ["--open", "2MiB"]] {
+        let output = Command::new(&release_binary)
+            .args(short_run.split(' '))
+            .args(workload)
+            .arg("--data")
+            .arg(&cluster.data_dir)
+            .env("AWS_ACCESS_KEY_ID", &cluster.credentials.access_key)
+            .env("AWS_SECRET_ACCESS_KEY", &cluster.credentials.secret_key)
+            .output()
+            .expect("failed to run the released binary");
+        assert!(output.status.success(), "{workload:?}: {output:?}");
+    }
+}
+
 /// Upgrades all processes but one to this build, rolls them back to release d580d240, and then
 /// upgrades every process. Objects and settings written in each phase must stay usable.
 #[test]
