@@ -185,7 +185,7 @@ async fn connect_with_scope(section: &ClusterSection, scope: ConfigScope) -> Res
                     section.key_file.display()
                 ),
                 _ => format!(
-                    "no metadata replica responded at {replica_list}: check that the replicas are running \
+                    "no majority of the metadata replicas responded at {replica_list}: check that they are running \
                  and reachable (a single-machine cluster is started with `tenfour up`)"
                 ),
             };
