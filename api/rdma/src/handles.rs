@@ -28,7 +28,7 @@ use tenfour_types::native::{
 };
 use tenfour_types::{Headers, ObjectKey};
 
-/// Rejects a new or existing handle on an operation that would ignore them, such as a delete.
+/// Rejects a new or existing handle on an operation that would ignore it, such as a delete.
 pub(super) fn validate_selector(
     selector: VersionSelector<'_>,
     operation: &Operation,

@@ -36,7 +36,7 @@ use tenfour_placement::{ClusterMap, NodeState};
 use tenfour_rdma::{Fabric, ListenEndpoint, Provider};
 use tenfour_report::units::now_ms;
 use tenfour_types::limits::NODE_HEARTBEAT_MS;
-use tenfour_types::{DiskId, Level, LogLimiter, NodeId, Scaled};
+use tenfour_types::{DiskId, LogLimiter, NodeId, Scaled};
 use tokio::time::{Instant, MissedTickBehavior, interval, interval_at, sleep};
 
 /// File descriptors needed per disk: 64 for segments, 64 for index files, and a few for journals
@@ -592,8 +592,7 @@ async fn heartbeat_loop(
             repair: repair_progress,
             gc: gc_progress,
             scrub: scrub_progress,
-            // A cluster at the oldest feature level (`Level::FIRST`) does not support this field.
-            is_opening: node.is_waiting_for_first_disk() && metadata.level() > Level::FIRST,
+            is_opening: node.is_waiting_for_first_disk(),
             disks: node
                 .disk_statuses()
                 .into_iter()

@@ -5,7 +5,7 @@
 //! document, so neither can change without the other.
 #![cfg(test)]
 
-use crate::rdma_token::HexDisplay;
+use std::fmt::Write as _;
 use std::iter::once;
 
 const PROTOCOL_DOC: &str = include_str!("../../../docs/PROTOCOL.md");
@@ -36,7 +36,10 @@ pub(crate) fn documented_vector_hex(name: &str) -> String {
 
 /// Formats bytes as lower-case hexadecimal, as in docs/PROTOCOL.md.
 pub(crate) fn to_hex(bytes: &[u8]) -> String {
-    HexDisplay(bytes).to_string()
+    bytes.iter().fold(String::new(), |mut digits, byte| {
+        let _ = write!(digits, "{byte:02x}");
+        digits
+    })
 }
 
 /// Asserts that each named byte string equals the test vector of that name in docs/PROTOCOL.md.

@@ -37,7 +37,7 @@ use std::fmt;
 
 use super::{LOGIN_FIELD_BYTES_MAX, SESSION_TOKEN_BYTES_MAX, VERSION};
 
-pub use crate::sigv4::SigningKey;
+pub use crate::sigv4::{SigningKey, format_date, parse_date_to_epoch_days};
 
 /// Length of a greeting.
 pub const GREETING_BYTES: usize = 36;
@@ -213,49 +213,6 @@ impl Login {
             && self.date.len() == 8
             && parse_date_to_epoch_days(&self.date).is_some()
     }
-}
-
-/// Converts a Gregorian `YYYYMMDD` date to days since the Unix epoch, using Howard Hinnant's
-/// days-from-civil algorithm.
-pub fn parse_date_to_epoch_days(date: &str) -> Option<i64> {
-    if date.len() != 8 || !date.bytes().all(|byte| byte.is_ascii_digit()) {
-        return None;
-    }
-    let parse_field = |range: std::ops::Range<usize>| date.get(range)?.parse::<i64>().ok();
-    let year = parse_field(0..4)?;
-    let month = parse_field(4..6)?;
-    let day = parse_field(6..8)?;
-    if !(1..=12).contains(&month) || !(1..=31).contains(&day) {
-        return None;
-    }
-    let year = if month <= 2 { year - 1 } else { year };
-    let era = year.div_euclid(400);
-    let year_of_era = year.rem_euclid(400);
-    let day_of_year = (153 * ((month + 9) % 12) + 2) / 5 + day - 1;
-    Some(
-        era * 146_097 + year_of_era * 365 + year_of_era / 4 - year_of_era / 100 + day_of_year
-            - 719_468,
-    )
-}
-
-/// Converts days since the Unix epoch to `YYYYMMDD`, using Howard Hinnant's civil-from-days
-/// algorithm.
-pub fn format_date(epoch_days: i64) -> String {
-    let shifted_days = epoch_days + 719_468;
-    let era = shifted_days.div_euclid(146_097);
-    let day_of_era = shifted_days.rem_euclid(146_097);
-    let year_of_era =
-        (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let months_since_march = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * months_since_march + 2) / 5 + 1;
-    let month = if months_since_march < 10 {
-        months_since_march + 3
-    } else {
-        months_since_march - 9
-    };
-    let year = year_of_era + era * 400 + i64::from(month <= 2);
-    format!("{year:04}{month:02}{day:02}")
 }
 
 /// Derives a login's proofs and session keys from the signing key and the transcript.

@@ -25,6 +25,7 @@ pub mod suffixes;
 mod capabilities;
 mod digest;
 mod document;
+mod target;
 mod tests;
 mod vectors;
 
@@ -35,12 +36,13 @@ pub use handles::HandleOperation;
 pub use login::{Greeting, Login, LoginResponse, SessionKeys};
 pub use request::{
     Conditions, Content, CustomerKey, From, IfRange, NamedPart, Operation, Precondition, Range,
-    Read, Request, Tag, Target, TargetedRequest, ToGateway, TransferMode,
+    Read, Request, Tag, TargetedRequest, ToGateway, TransferMode,
 };
 pub use response::{
     Entry, ObjectInfo, Refusal, RequestSlot, Response, Retry, ToClient, VersionEntry, Welcome,
 };
 pub use suffixes::VersionSelector;
+pub use target::Target;
 
 /// The key that the RDMA transport uses for its handshake with external clients. The key is public
 /// and provides no security. Clients are authenticated by the login that follows the handshake.

@@ -1,7 +1,7 @@
 //! Messages from a client to a gateway in the native RDMA protocol.
 #![allow(clippy::large_enum_variant)] // Messages are consumed right after decoding, and never stored.
 
-use super::VersionSelector;
+use super::Target;
 use crate::direct::ChunkGrant;
 use crate::{Checksum, ChecksumKind, DecodeError, ETag, Headers, Remote, Wire};
 use serde::{Deserialize, Serialize};
@@ -86,36 +86,8 @@ pub struct TargetedRequest {
     pub request: Request,
     pub target: Target,
     pub options: RequestOptions,
-    /// As in [`ToGateway::DirectRequest`]. Ignored if there are options.
+    /// As in [`ToGateway::DirectRequest`]. A read with options is never direct.
     pub allows_direct_read: bool,
-}
-
-/// What an [`Operation`] acts on.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Target {
-    /// The object's current version.
-    Object,
-    /// A write reports the version that it created, and a listing returns all versions.
-    Versions,
-    Version(String),
-    /// Opens a handle for this version, or for the current one.
-    NewHandle(Option<String>),
-    /// The version that a handle of this session pins.
-    Handle(u64),
-    /// The bucket itself, or the user's buckets if the name is empty.
-    Bucket,
-}
-
-impl Target {
-    pub fn selector(&self) -> VersionSelector<'_> {
-        match self {
-            Self::Object | Self::Bucket => VersionSelector::None,
-            Self::Versions => VersionSelector::ReportVersions,
-            Self::Version(version_id) => VersionSelector::Id(version_id),
-            Self::NewHandle(version_id) => VersionSelector::Open(version_id.as_deref()),
-            Self::Handle(handle_id) => VersionSelector::Handle(*handle_id),
-        }
-    }
 }
 
 /// The options of a [`ToGateway::RequestWithOptions`].

@@ -71,6 +71,18 @@ impl<'a> VersionSelector<'a> {
     }
 }
 
+impl Target {
+    pub fn selector(&self) -> VersionSelector<'_> {
+        match self {
+            Self::Object | Self::Bucket => VersionSelector::None,
+            Self::Versions => VersionSelector::ReportVersions,
+            Self::Version(version_id) => VersionSelector::Id(version_id),
+            Self::NewHandle(version_id) => VersionSelector::Open(version_id.as_deref()),
+            Self::Handle(handle_id) => VersionSelector::Handle(*handle_id),
+        }
+    }
+}
+
 /// Returns the value of the bucket field for a bucket-level request. An empty `bucket` addresses
 /// all buckets.
 pub fn encode_bucket_field(bucket: &str) -> String {

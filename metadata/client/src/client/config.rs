@@ -38,7 +38,7 @@ impl Metadata {
                     }
                     ClusterResponse::ConfigUpToDate => return Ok(self.config()),
                     ClusterResponse::ConfigIsPaged => {
-                        self.require_level(CONFIG_ENTRIES_LEVEL).await?
+                        self.require_level(CONFIG_ENTRIES_LEVEL).await?;
                     }
                     _ => return Err(invalid_response_error()),
                 }

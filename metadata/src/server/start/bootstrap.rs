@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection};
-use tenfour_metadata_client::client::{Metadata, MetadataError};
+use tenfour_metadata_client::client::MetadataError;
 use tenfour_metadata_client::net::{FrameKind, LinkError, postcard_encoder};
 use tenfour_types::{CommandId, LeaseId, Level, Scaled};
 use tokio::task::JoinSet;

@@ -294,7 +294,7 @@ pub(super) fn set_split_threshold(
 ) -> Result<ClusterReply, TableError> {
     match threshold_objects {
         Some(threshold_objects) => {
-            rows::put_singleton(txn.table, tag::SPLIT_THRESHOLD, &threshold_objects)?
+            rows::put_singleton(txn.table, tag::SPLIT_THRESHOLD, &threshold_objects)?;
         }
         None => txn
             .table

@@ -95,7 +95,10 @@ impl S3Route for BundleRoute {
     }
 
     async fn call(&self, request: S3Request<Body>) -> S3Result<S3Response<Body>> {
-        let customer_key = self.operations.parse_object_customer_key(&request)?;
+        let customer_key = self
+            .operations
+            .parse_object_customer_key(&request)
+            .map_err(to_s3_error)?;
         self.respond(request, customer_key)
             .await
             .map_err(to_s3_error)
