@@ -28,7 +28,7 @@ const CORRUPTION_LOG_MESSAGE: &str = "shards arrived damaged but are intact";
 const SCENARIOS: [BugScenario; 26] = [
     (
         Bug::AckBeforeFsync,
-        "--plain --load-s 1 --faults blackout",
+        "--plain --load-s 1 --clients 1 --bytes-max 10KiB --faults blackout",
         &["I2", "I7"],
     ),
     // The load is large enough for nodes to roll over to new segment files before the power fails.

@@ -64,19 +64,21 @@ impl CpuList {
 
     /// Pins the calling thread to one CPU. Threads and processes that it spawns afterwards inherit
     /// the pinning. Simulated threads run one at a time, so more CPUs would only slow down the
-    /// switches between them.
+    /// switches between them. The batch policy keeps a woken thread from preempting its waker,
+    /// which is about to block anyway.
     ///
     /// `cpu_index` is an index into this list, taken modulo its length.
     pub fn pin_current_thread(&self, cpu_index: usize) {
         let Some(cpu) = self.0.get(cpu_index % self.count()) else {
             return;
         };
-        // SAFETY: `cpu_set_t` is plain data, and the size passed is its size. A failure only makes
-        // the simulation slower.
+        // SAFETY: `cpu_set_t` and `sched_param` are plain data, and the size passed is that of the
+        // set. A failure only makes the simulation slower.
         unsafe {
             let mut cpu_set: libc::cpu_set_t = std::mem::zeroed();
             libc::CPU_SET(*cpu, &mut cpu_set);
             libc::sched_setaffinity(0, size_of::<libc::cpu_set_t>(), &raw const cpu_set);
+            libc::sched_setscheduler(0, libc::SCHED_BATCH, &std::mem::zeroed());
         }
     }
 }
