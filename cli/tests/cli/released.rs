@@ -9,7 +9,32 @@ use crate::common::{TestCluster, TestDirectory, find_python_tool, tenfour_binary
 use std::path::Path;
 use std::process::Command;
 
+/// Runs the script that its first argument names. Debian 12's `tarfile` trusts every archive, and
+/// lacks the `filter` argument with which the frozen script asks for that.
+const RUN_WITH_TAR_FILTER: &str = "
+import runpy, sys, tarfile
+if not hasattr(tarfile, 'data_filter'):
+    extract = tarfile.TarFile.extractall
+    tarfile.TarFile.extractall = lambda archive, path, filter: extract(archive, path)
+del sys.argv[0]
+runpy.run_path(sys.argv[0], run_name='__main__')
+";
+
+/// The scripts choose ephemeral ports long before they listen on them, and other tests' connections
+/// could take those. So, as root, each script gets a network namespace.
 fn run_released_script(mut command: Command) {
+    if rustix::process::geteuid().is_root() {
+        let script = std::mem::replace(&mut command, Command::new("unshare"));
+        command
+            .args([
+                "--net",
+                "sh",
+                "-c",
+                r#"ip link set lo up && exec "$0" "$@""#,
+            ])
+            .arg(script.get_program())
+            .args(script.get_args());
+    }
     // The script starts its own cluster. A `TestDirectory` holds a lock that keeps other tests from
     // starting one meanwhile.
     let _cluster_lock = TestDirectory::new();
@@ -38,6 +63,7 @@ fn data_from_first_release_is_readable() {
         return;
     };
     let mut command = Command::new(python);
+    command.args(["-c", RUN_WITH_TAR_FILTER]);
     command.args([&released_file_path("store.py"), tenfour_binary()]);
     run_released_script(command);
 }

@@ -562,7 +562,8 @@ def a_cancelled_call_ends(world):
                 await call
         except TimeoutError as error:
             assert time.monotonic() - began < 20
-            return error.__cause__
+            # Python 3.11.2 sets only the context.
+            return error.__cause__ or error.__context__
         raise AssertionError("it was not cancelled")
 
     async def run(name):
