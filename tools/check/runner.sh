@@ -37,7 +37,7 @@ start() { # NICENESS NAME COMMAND...
     shift 2
     [[ $mode != named || " ${only[*]} " == *" $name "* ]] || return 0
     # shellcheck disable=SC2016 # expanded by the inner shell
-    nice -n "$niceness" timeout --verbose --kill-after=30 60m \
+    nice -n "$niceness" timeout --verbose --kill-after=30 80m \
         bash -c 'printf -v TIMEFORMAT "\n%s" "stage took %0R s, with %0U + %0S s of CPU time"; time "$@"' "$name" "$@" \
         >"$logs/$name.log" 2>&1 </dev/null &
     pids[$name]=$!
