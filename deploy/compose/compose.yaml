@@ -1,13 +1,13 @@
 # Fourteen nodes, three metadata replicas and a gateway, to try on one machine. Everybody knows these keys: keep nothing there that matters.
 #
-#   ./package --only oci && podman load -i target/dist/tenfour-0.4.0-amd64.oci.tar      or: skopeo copy oci-archive:… docker-daemon:tenfour:0.4.0
+#   ./package --only oci && podman load -i target/dist/tenfour-0.5.0-amd64.oci.tar      or: skopeo copy oci-archive:… docker-daemon:tenfour:0.5.0
 #   docker compose up -d
 #   docker compose exec meta-1 tenfour admin lay-groups --config /etc/tenfour/cluster.toml
 #   AWS_ACCESS_KEY_ID=trial AWS_SECRET_ACCESS_KEY=trial-secret aws --endpoint-url http://localhost:9000 s3 mb s3://first
 name: tenfour
 
 x-process: &process
-  image: ${TENFOUR_IMAGE:-tenfour:0.4.0}
+  image: ${TENFOUR_IMAGE:-tenfour:0.5.0}
   restart: unless-stopped
   read_only: true
   cap_drop: [ALL]

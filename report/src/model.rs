@@ -238,6 +238,12 @@ impl ClusterHealth {
         }
     }
 
+    /// How many more machines may be lost, as `status --check` counts them. `None` if some objects
+    /// cannot be read.
+    pub fn tolerated_machine_losses(&self) -> Option<usize> {
+        self.tolerance.map(|tolerance| tolerance.node_losses)
+    }
+
     /// Whether a node is suspected to be down: it is up in the map, but its heartbeats are overdue.
     pub fn is_suspected(&self, node_id: NodeId) -> bool {
         self.silent_node_ids.contains(&node_id) || self.status.suspected_nodes.contains(&node_id)

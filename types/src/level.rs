@@ -8,8 +8,8 @@
 //! The cluster's level is never lowered, because older processes may be unable to read data that
 //! was stored at the higher level.
 //!
-//! Level 2 is release d270f17, level 3 is be64bb09 and level 4 is d580d240. All are frozen; new
-//! features go into level 5.
+//! Level 2 is release d270f17, level 3 is be64bb09, level 4 is d580d240 and level 5 is f04d70f5.
+//! All are frozen; new features go into level 6.
 //!
 //! **To add a metadata command or query**, append the new variant to its enum. [`VariantCounts`]
 //! records how many variants the enum had at each released level. A variant appended since the last
@@ -40,7 +40,7 @@ impl Level {
     /// held at this one.
     pub const FIRST: Self = Self(1);
     /// The newest level that this build supports.
-    pub const NEWEST: Self = Self(5);
+    pub const NEWEST: Self = Self(6);
 
     /// Returns the newest level that this process supports.
     pub fn process_max() -> Self {
@@ -170,19 +170,33 @@ pub const APPEND_LEVEL: Level = Level(5);
 /// From this level on, a bucket can be a cache.
 pub const CACHE_BUCKETS_LEVEL: Level = Level(5);
 
+/// From this level on, the metadata service records each disk's progress, and which process serves
+/// each node. It thereby detects disks that went back in time, and cloned nodes.
+pub const DISK_PROGRESS_LEVEL: Level = Level(6);
+
+/// From this level on, the cluster map records which host each node runs on.
+pub const HOSTS_LEVEL: Level = Level(6);
+
+/// From this level on, a slot whose move cannot finish may be redirected to another disk, and work
+/// that frees space may use the space that disks reserve for it.
+pub const SPACE_RECOVERY_LEVEL: Level = Level(6);
+
+/// From this level on, metadata backups are repaired and moved, and keep the data of merged logs.
+pub const DURABLE_BACKUPS_LEVEL: Level = Level(6);
+
 /// The number of variants of a serialized enum at each released feature level, starting with
 /// [`Level::FIRST`].
 #[derive(Clone, Copy, Debug)]
 pub struct VariantCounts(&'static [u32]);
 
 /// Commands of metadata group 0, which holds the cluster state.
-pub const CLUSTER_COMMAND_COUNTS: VariantCounts = VariantCounts(&[15, 27, 44, 45]);
+pub const CLUSTER_COMMAND_COUNTS: VariantCounts = VariantCounts(&[15, 27, 44, 45, 48]);
 /// Queries of metadata group 0.
-pub const CLUSTER_QUERY_COUNTS: VariantCounts = VariantCounts(&[4, 11, 18, 23]);
+pub const CLUSTER_QUERY_COUNTS: VariantCounts = VariantCounts(&[4, 11, 18, 23, 27]);
 /// Commands of the other metadata groups, which hold the object metadata (the object index).
-pub const INDEX_COMMAND_COUNTS: VariantCounts = VariantCounts(&[9, 10, 21, 32]);
+pub const INDEX_COMMAND_COUNTS: VariantCounts = VariantCounts(&[9, 10, 21, 32, 38]);
 /// Queries of the metadata groups that hold the object index.
-pub const INDEX_QUERY_COUNTS: VariantCounts = VariantCounts(&[9, 13, 22, 28]);
+pub const INDEX_QUERY_COUNTS: VariantCounts = VariantCounts(&[9, 13, 22, 28, 32]);
 
 /// An enum that grows from level to level. Implemented for each type with [`variant_index`], so that
 /// the enum's serializer is compiled only in the crate that defines it.

@@ -19,6 +19,7 @@ pub mod flow;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
 mod ids;
+mod invariant;
 pub mod level;
 pub mod limits;
 mod log_limiter;
@@ -49,6 +50,7 @@ pub use ids::{
     BucketId, ClusterId, CommandId, ConfigVersion, Digest, DiskId, Epoch, LeaseId, MetaGroupId,
     NodeId, PlacementGroupId, ShardIndex, StripeId, UploadId,
 };
+pub use invariant::ARE_INVARIANTS_CHECKED;
 pub use level::Level;
 pub use log_limiter::{LogLimiter, REPEAT_INTERVAL};
 pub use manifest::{Body, Extent, Manifest, PartRef};

@@ -132,7 +132,7 @@ TENFOUR_RESULT tenfour_error *tenfour_client_new(const tenfour_client_options *o
 void tenfour_client_free(tenfour_client *client);
 /* Stores the name of the current transport, a static string: "verbs", "shm", "tcp" or "http". */
 TENFOUR_RESULT tenfour_error *tenfour_client_transport(tenfour_client *client, const char **name, tenfour_call *call);
-/* Returns the library's version, such as "0.4.0", as a static string. */
+/* Returns the library's version, such as "0.5.0", as a static string. */
 const char *tenfour_version(void);
 
 /* ---- Reusable buffers ----
