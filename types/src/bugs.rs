@@ -92,6 +92,9 @@ pub enum Bug {
     AppendDuplicated,
     /// An append that lost the race for its offset is acknowledged.
     AppendLost,
+    /// A disk that returns behind its recorded progress, as after a restore from a snapshot, counts
+    /// as holding all its shards.
+    TrustRolledBackDisk,
 }
 
 /// No planted bug has the given name.
@@ -100,7 +103,7 @@ pub enum Bug {
 pub struct UnknownBug;
 
 impl Bug {
-    pub const ALL: [Self; 30] = [
+    pub const ALL: [Self; 31] = [
         Self::AckBeforeFsync,
         Self::DirectoryNotFsynced,
         Self::DigestIgnored,
@@ -131,6 +134,7 @@ impl Bug {
         Self::ListingPageSkipped,
         Self::AppendDuplicated,
         Self::AppendLost,
+        Self::TrustRolledBackDisk,
     ];
 
     /// Looks up a bug by name. The error lists the known names.
@@ -174,6 +178,7 @@ impl Bug {
             Self::ListingPageSkipped => "listing-page-skipped",
             Self::AppendDuplicated => "append-duplicated",
             Self::AppendLost => "append-lost",
+            Self::TrustRolledBackDisk => "trust-rolled-back-disk",
         }
     }
 }
