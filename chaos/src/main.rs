@@ -37,6 +37,9 @@ enum Command {
     /// Break one of three hosts only in part: by firewall rules, a wrong MTU or clock, or a slow or
     /// full disk. Check that requests succeed, and compare their latency with the healthy one.
     Partial(hosts::partial::PartialArguments),
+    /// Roll back, clone, tear and replace the disks of one of three hosts, or let nodes share hosts.
+    /// Check the reported fault tolerance against the disks, and that repair finishes.
+    Survival(hosts::survival::SurvivalArguments),
     /// Compare direct reads (from storage nodes to the client) with reads through the gateway:
     /// throughput, CPU time and network traffic.
     DirectReads(direct_reads::DirectReadsArguments),
@@ -62,7 +65,9 @@ fn main() -> ExitCode {
         {
             net::enter_namespaces().err()
         }
-        Command::Hosts(_) | Command::Partial(_) => net::enter_namespaces().err(),
+        Command::Hosts(_) | Command::Partial(_) | Command::Survival(_) => {
+            net::enter_namespaces().err()
+        }
         Command::DirectReads(arguments)
             if arguments.transports.iter().any(|name| name == "tcp") =>
         {
@@ -92,6 +97,9 @@ async fn run_subcommand(command: Command, namespace_error: Option<anyhow::Error>
         Command::Hosts(arguments) => hosts::run_host_loss_test(arguments, namespace_error).await,
         Command::Partial(arguments) => {
             hosts::partial::run_partial_failure_test(arguments, namespace_error).await
+        }
+        Command::Survival(arguments) => {
+            hosts::survival::run_survival_test(arguments, namespace_error).await
         }
         Command::Split(arguments) => split::run_split_test(arguments).await,
         Command::DirectReads(arguments) => {

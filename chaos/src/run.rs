@@ -24,12 +24,13 @@ use crate::checks::health;
 use crate::checks::intruders::{Intruder, IntruderReport};
 use crate::checks::replicas::ElectionMonitor;
 use crate::checks::shares::ShareWorkload;
+use crate::checks::survival::{HostDir, ToleranceAudit};
 use crate::cluster::{
     BACKUP_INTERVAL, Cluster, ClusterOptions, META_REPLICA_COUNT, create_bucket,
     harness_gateway_config,
 };
 use crate::faults::proxy::FaultInjectingProxy;
-use crate::faults::{inject_faults, is_mount_point, wait_for_processes};
+use crate::faults::{InjectedFault, inject_faults, is_mount_point, wait_for_processes};
 use crate::load::direct::DirectReader;
 use crate::load::endpoint::{BUCKET, Endpoint};
 use crate::load::history::{OperationRecord, save};
@@ -324,9 +325,11 @@ async fn run_on_new_cluster(
         .iter()
         .any(|fault| fault.kind == FaultKind::FillDisk);
     let log_lines = logs.values().flat_map(|log| log.lines());
-    report
-        .violations
-        .extend(checks::spread::check_spread(log_lines, may_fill_disks));
+    report.violations.extend(checks::spread::check_spread(
+        log_lines,
+        may_fill_disks,
+        |node| node,
+    ));
     if let Some(stripe_table) = stripe_table {
         let cluster_dir = run_dir.join("cluster");
         let forbid_orphans = arguments.no_orphans;
@@ -598,7 +601,19 @@ async fn run_load_and_faults(
     let repair_timeout = REPAIR_TIMEOUT
         .saturating_sub(time_since_faults)
         .max(MIN_REPAIR_WAIT);
-    let repair_result = convergence::wait_until_intact(cluster, repair_timeout).await;
+    let audit = ToleranceAudit::new(
+        metadata_client.clone(),
+        node_dirs(cluster, &faults),
+        faults_ended_at,
+    );
+    let (repair_result, audit_violation) = tokio::join!(
+        convergence::wait_until_intact(cluster, repair_timeout),
+        audit.check()
+    );
+    violations.extend(match audit_violation {
+        None => audit.check().await,
+        violation => violation,
+    });
     let repair_time = repair_result
         .as_ref()
         .ok()
@@ -700,6 +715,21 @@ async fn run_load_and_faults(
         violations,
     };
     Ok((report, final_stripe_table))
+}
+
+/// Returns the nodes' directories. All nodes run on one machine, so the health report counts each
+/// as a host.
+fn node_dirs(cluster: &Cluster, faults: &[InjectedFault]) -> Vec<HostDir> {
+    let names = cluster.process_names.iter();
+    let node_names = names.filter(|name| name.starts_with("node-"));
+    let to_host_dir = |(host, name): (usize, &String)| HostDir {
+        host,
+        path: cluster.dir.join(name),
+        has_silent_damage: faults
+            .iter()
+            .any(|fault| fault.kind == FaultKind::FlipBits && fault.victim == *name),
+    };
+    (1..).zip(node_names).map(to_host_dir).collect()
 }
 
 /// Opens an HTTP and an RDMA client endpoint for every gateway.

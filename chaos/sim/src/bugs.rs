@@ -25,7 +25,7 @@ type BugScenario = (Bug, &'static str, &'static [&'static str]);
 /// clients.
 const CORRUPTION_LOG_MESSAGE: &str = "shards arrived damaged but are intact";
 
-const SCENARIOS: [BugScenario; 26] = [
+const SCENARIOS: [BugScenario; 27] = [
     (
         Bug::AckBeforeFsync,
         "--plain --load-s 1 --clients 1 --bytes-max 10KiB --faults blackout",
@@ -35,7 +35,7 @@ const SCENARIOS: [BugScenario; 26] = [
     (
         Bug::DirectoryNotFsynced,
         "--plain --load-s 2.5 --bytes-max 11MiB --faults blackout@1:2400+100",
-        &["I2", "I5", "I7"],
+        &["I2", "I5", "I7", "I22"],
     ),
     (
         Bug::DigestIgnored,
@@ -70,7 +70,7 @@ const SCENARIOS: [BugScenario; 26] = [
         Bug::GcByTimeout,
         "--plain --load-s 3 --bytes-max 100KiB --clients 8 --timeout-scale 0.2 --faults \
          no-metadata@18:500+2300",
-        &["I5", "I7"],
+        &["I5", "I7", "I22"],
     ),
     // A commit is delayed as in the previous scenario. Meanwhile, most of a placement group's
     // shards move to other nodes.
@@ -79,7 +79,7 @@ const SCENARIOS: [BugScenario; 26] = [
         "--plain --load-s 3 --bytes-max 100KiB --clients 6 --timeout-scale 0.2 --nodes 24 \
          --faults \
          no-metadata@28:500+2300,drain@4:520+3000,drain@5:520+3000,drain@6:520+3000,drain@7:520+3000,drain@8:520+3000,drain@9:520+3000,drain@10:520+3000,drain@11:520+3000,drain@12:520+3000,drain@13:520+3000",
-        &["I5", "I7"],
+        &["I5", "I7", "I22"],
     ),
     // While some nodes are down, their shards are written to substitute disks. Afterwards, the
     // shards move back to their assigned disks. The move is slowed down so that it overlaps a
@@ -88,7 +88,7 @@ const SCENARIOS: [BugScenario; 26] = [
         Bug::VerifiedCopyNotPinned,
         "--plain --load-s 3 --bytes-max 100KiB --clients 6 --timeout-scale 0.2 --faults \
          kill@4:400+900,kill@5:400+900,kill@6:400+900,kill@7:400+900,slow@4:1300+3500,slow@5:1300+3500,slow@6:1300+3500,slow@7:1300+3500,pause@8:1350+1500,pause@9:1350+1500",
-        &["I5"],
+        &["I5", "I22"],
     ),
     // Small objects share stripes, and some of the objects are overwritten.
     (
@@ -198,6 +198,13 @@ const SCENARIOS: [BugScenario; 26] = [
         "--plain --appends --nodes 3 --load-s 0.5 --clients 1 --bytes-max 10KiB --faults none",
         &["I18 at 0 µs: lost record"],
     ),
+    // A node returns from a snapshot, without the shards of the objects that were stored since.
+    (
+        Bug::TrustRolledBackDisk,
+        "--plain --nodes 3 --load-s 1.3 --clients 1 --bytes-max 10KiB --faults \
+         node-rollback@4:100+1100",
+        &["I22"],
+    ),
 ];
 
 /// Options of `tenfour-sim bugs`.
@@ -302,7 +309,8 @@ fn find_failing_seed(
         let is_expected_violation = |line: &&str| {
             expected_violations
                 .iter()
-                .any(|expected_violation| line.starts_with(expected_violation))
+                .filter_map(|expected_violation| line.strip_prefix(expected_violation))
+                .any(|rest| !rest.starts_with(|next: char| next.is_ascii_digit()))
         };
         if let Some(violation) = outcome_with_bug
             .report

@@ -2,6 +2,8 @@
 //! replica, a storage node or a gateway. Each server starts from its configuration file, as it does
 //! under `tenfour meta`, `tenfour node` or `tenfour gateway`. A server that exits is restarted, as
 //! it would be under a supervisor.
+//!
+//! Several nodes' machines can belong to one host, as containers do.
 
 use crate::kernel::{self, MachineId};
 use anyhow::{Result, bail};
@@ -10,6 +12,8 @@ use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use tenfour_chaos::checks::capacity::{SMALL_CAPACITY, SMALL_SEGMENT};
+use tenfour_chaos::checks::survival::HostDir;
 use tenfour_chaos::cluster::ROOT_CREDENTIALS;
 use tenfour_chaos::load::expiry;
 use tenfour_daemon::config::{self, ClusterSection, CommonConfig, Credentials, write_private_toml};
@@ -31,6 +35,10 @@ const RACK_COUNT: usize = 4;
 const RDMA_PORT: u16 = 9100;
 /// File with the `[cluster]` section that all configurations share.
 const CLUSTER_SECTION_FILE: &str = "/common/cluster.toml";
+/// The clone of a node's machine has this much added to its number.
+const CLONE_MACHINE_OFFSET: MachineId = 100;
+/// Difference between the ids of a node's disks. The first disk has the node's id.
+const DISK_ID_STEP: usize = 100;
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Delay before an exited server is restarted.
 const RESTART_DELAY: Duration = Duration::from_millis(500);
@@ -52,6 +60,9 @@ pub struct ClusterSize {
     /// does not renumber the other machines.
     pub has_spare_replica: bool,
     pub node_count: usize,
+    /// Number of hosts among which the nodes are dealt out.
+    pub host_count: usize,
+    pub disks_per_node: usize,
     pub gateway_count: usize,
 }
 
@@ -64,6 +75,10 @@ pub struct ServerOptions {
     pub has_encrypting_gateways: bool,
     /// Whether a node that stays down is marked out, so that its shards are rebuilt elsewhere.
     pub marks_nodes_out: bool,
+    /// Whether the disks are small enough to be filled.
+    pub has_small_disks: bool,
+    /// Whether a node replaces a lost disk by itself.
+    pub replaces_lost_disks: bool,
 }
 
 /// The cluster's machines, numbered from 1: metadata replicas first, then nodes, then gateways.
@@ -77,6 +92,10 @@ pub struct Cluster {
     /// The stopped machines that `restart_exited_servers` is about to restart. Calling
     /// `mark_stopped` cancels such a restart.
     pending_restarts: RefCell<BTreeSet<MachineId>>,
+    /// Nodes that replace lost disks although `ServerOptions` says otherwise.
+    disk_replacing_machines: RefCell<BTreeSet<MachineId>>,
+    /// Nodes whose disks have damage that only a read can reveal.
+    silently_damaged_machines: RefCell<BTreeSet<MachineId>>,
 }
 
 impl Cluster {
@@ -111,6 +130,8 @@ impl Cluster {
             cluster_section,
             stopped_machines: RefCell::default(),
             pending_restarts: RefCell::default(),
+            disk_replacing_machines: RefCell::default(),
+            silently_damaged_machines: RefCell::default(),
         };
         for machine in cluster.machines() {
             std::fs::create_dir(cluster.machine_dir(machine))?;
@@ -187,7 +208,7 @@ impl Cluster {
     }
 
     pub fn role(&self, machine: MachineId) -> Role {
-        match machine {
+        match original_of(machine) {
             machine if machine <= self.size.meta_replica_count => Role::Meta,
             machine if machine <= self.size.meta_replica_count + self.size.node_count => Role::Node,
             machine if self.size.has_spare_replica && machine == *self.machines().end() => {
@@ -205,12 +226,52 @@ impl Cluster {
     /// Returns the machine's 1-based index within its role, which is also its node or replica id.
     pub fn id_in_role(&self, machine: MachineId) -> usize {
         self.machines_with_role(self.role(machine))
-            .take_while(|other_machine| *other_machine <= machine)
+            .take_while(|other_machine| *other_machine <= original_of(machine))
             .count()
     }
 
+    pub fn host_count(&self) -> usize {
+        self.size.host_count
+    }
+
+    /// Returns the 1-based number of the host that runs the node with this id.
+    pub fn host_of_node(&self, node_id: usize) -> usize {
+        (node_id - 1) % self.size.host_count + 1
+    }
+
+    /// Returns a node's host, or `None` for a machine with another role.
+    pub fn host(&self, machine: MachineId) -> Option<usize> {
+        (self.role(machine) == Role::Node).then(|| self.host_of_node(self.id_in_role(machine)))
+    }
+
     pub fn rack(&self, machine: MachineId) -> usize {
-        self.id_in_role(machine) % RACK_COUNT
+        self.host(machine).unwrap_or(self.id_in_role(machine)) % RACK_COUNT
+    }
+
+    /// Returns the directory of each of a node's disks.
+    pub fn disk_dirs(&self, machine: MachineId) -> Vec<PathBuf> {
+        let disk_dir = |disk_index| match disk_index {
+            0 => format!("{}/target", self.machine_dir(machine)),
+            _ => format!("{}/target-{disk_index}", self.machine_dir(machine)),
+        };
+        let dirs = (0..self.size.disks_per_node).map(disk_dir);
+        dirs.map(PathBuf::from).collect()
+    }
+
+    /// Returns the directories of all nodes.
+    pub fn host_dirs(&self) -> Vec<HostDir> {
+        let to_host_dir = |machine| {
+            Some(HostDir {
+                host: self.host(machine)?,
+                path: self.machine_dir(machine).into(),
+                has_silent_damage: self.silently_damaged_machines.borrow().contains(&machine),
+            })
+        };
+        self.machines().filter_map(to_host_dir).collect()
+    }
+
+    pub fn mark_silently_damaged(&self, machine: MachineId) {
+        self.silently_damaged_machines.borrow_mut().insert(machine);
     }
 
     /// Returns the URL of each gateway's S3 endpoint.
@@ -231,6 +292,7 @@ impl Cluster {
     /// because the disk check at the end of a run finds the nodes by that prefix.
     pub fn machine_dir(&self, machine: MachineId) -> String {
         let role_name = match self.role(machine) {
+            _ if original_of(machine) != machine => "clone",
             Role::Meta => "meta",
             Role::Node => "node",
             Role::Gateway => "gateway",
@@ -254,19 +316,24 @@ impl Cluster {
         self.pending_restarts.borrow_mut().remove(&machine);
     }
 
-    /// Kills all servers and prevents their restart.
+    /// Kills a machine's server and prevents its restart.
+    pub fn kill_server(&self, machine: MachineId) {
+        self.mark_stopped(machine);
+        kernel::faults::kill(machine);
+    }
+
     pub fn shutdown(&self) {
-        for machine in self.machines() {
-            self.mark_stopped(machine);
-            kernel::faults::kill(machine);
-        }
+        self.machines()
+            .for_each(|machine| self.kill_server(machine));
     }
 
     /// Deletes each storage node's shard index. On its next start, the node rebuilds the index from
     /// the segment files that hold its shards.
     pub fn delete_node_indexes(&self) -> Result<()> {
         for machine in self.machines_with_role(Role::Node) {
-            std::fs::remove_dir_all(Path::new(&self.machine_dir(machine)).join("target/index"))?;
+            for disk_dir in self.disk_dirs(machine) {
+                std::fs::remove_dir_all(disk_dir.join("index"))?;
+            }
         }
         Ok(())
     }
@@ -284,6 +351,8 @@ impl Cluster {
                 self.pending_restarts.borrow_mut().insert(machine);
                 sleep(RESTART_DELAY).await;
                 if self.pending_restarts.borrow_mut().remove(&machine) {
+                    // A fault may have restarted the server before its exit was noticed.
+                    kernel::faults::kill(machine);
                     self.start_server(machine);
                 }
             }
@@ -318,9 +387,38 @@ impl Cluster {
         });
     }
 
+    /// Returns the options of a node's configuration file that describe its disks.
+    fn disk_options(&self, machine: MachineId) -> String {
+        let replaces_lost_disks = self.options.replaces_lost_disks
+            || self
+                .disk_replacing_machines
+                .borrow()
+                .contains(&original_of(machine));
+        let (segment, capacity) = if self.options.has_small_disks {
+            (SMALL_SEGMENT, SMALL_CAPACITY)
+        } else {
+            ("8MiB", "1GiB")
+        };
+        let disk_ids = (self.id_in_role(machine)..).step_by(DISK_ID_STEP);
+        let sections = disk_ids.zip(self.disk_dirs(machine)).map(|(id, dir)| {
+            format!(
+                "[[target]]\nid = {id}\nfolder = \"{}\"\ncapacity = \"{capacity}\"\nreplace_lost = \
+                 {replaces_lost_disks}\n",
+                dir.display()
+            )
+        });
+        format!("segment = \"{segment}\"\n{}", sections.collect::<String>())
+    }
+
+    /// Makes a node replace lost disks from its next start on.
+    pub fn enable_disk_replacement(&self, machine: MachineId) -> Result<()> {
+        self.disk_replacing_machines.borrow_mut().insert(machine);
+        self.write_config(machine)
+    }
+
     /// Writes a machine's configuration file. Options that the simulation does not need keep their
     /// defaults.
-    fn write_config(&self, machine: MachineId) -> Result<()> {
+    pub fn write_config(&self, machine: MachineId) -> Result<()> {
         let id_in_role = self.id_in_role(machine);
         let listen_address = socket_address(machine, SERVER_PORT);
         let dir = self.machine_dir(machine);
@@ -351,8 +449,8 @@ impl Cluster {
             ),
             Role::Node => format!(
                 "id = {id_in_role}\nrack = \"r{rack}\"\nlisten = [\"{listen_address}\"]\nfabric = \"tcp\"\nstaging = \
-                 \"64MiB\"\nsegment = \"8MiB\"\n[[target]]\nid = {id_in_role}\nfolder = \
-                 \"{dir}/target\"\ncapacity = \"1GiB\"\nreplace_lost = true\n"
+                 \"64MiB\"\n{}",
+                self.disk_options(machine)
             ),
             // Only odd-numbered gateways encrypt new objects. This tests that gateways with and
             // without encryption can read each other's objects.
@@ -374,14 +472,31 @@ impl Cluster {
             }
             _ => String::new(),
         };
+        // A node that names no host is alone on its own.
+        let host_option = self
+            .host(machine)
+            .filter(|_| self.size.host_count < self.size.node_count)
+            .map_or_else(String::new, |host| {
+                format!("physical_host = \"host-{host}\"\n")
+            });
         write_private_text(
             &self.config_path(machine),
             &format!(
-                "{direct_read_options}{role_section}{}",
+                "{host_option}{direct_read_options}{role_section}{}",
                 self.cluster_section
             ),
         )
     }
+}
+
+/// Returns the machine on which a copy of a node's machine runs.
+pub fn clone_of(machine: MachineId) -> MachineId {
+    machine + CLONE_MACHINE_OFFSET
+}
+
+/// Returns the machine that `machine` is a clone of, or else `machine` itself.
+pub fn original_of(machine: MachineId) -> MachineId {
+    machine % CLONE_MACHINE_OFFSET
 }
 
 fn socket_address(machine: MachineId, port: u16) -> SocketAddr {

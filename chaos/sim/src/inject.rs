@@ -4,14 +4,10 @@ use crate::cluster::{Cluster, Role, SERVER_PORT};
 use crate::kernel::faults::{self, DiskFault};
 use crate::kernel::{self, MachineId};
 use crate::plan::{Fault, SimFaultKind};
-use crate::replicas;
+use crate::{replicas, storage};
 use anyhow::{Context, Result};
-use rand::SeedableRng;
-use rand::rngs::StdRng;
-use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
-use tenfour_chaos::faults::corruption::{DiskSnapshot, flip_bits};
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::cluster::SplitStatus;
 use tenfour_metadata_client::api::{ClusterCommand, ClusterQuery, ClusterResponse};
@@ -47,15 +43,20 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
     let machine = fault.machine;
     match fault.kind {
         SimFaultKind::Kill => {
-            cluster.mark_stopped(machine);
-            faults::kill(machine);
+            cluster.kill_server(machine);
             sleep(fault.duration).await;
             cluster.start_server(machine);
         }
-        SimFaultKind::PowerCut | SimFaultKind::RackLoss | SimFaultKind::Blackout => {
+        SimFaultKind::PowerCut
+        | SimFaultKind::HostLoss
+        | SimFaultKind::RackLoss
+        | SimFaultKind::Blackout => {
             let is_affected = |other_machine: &MachineId| match fault.kind {
                 SimFaultKind::Blackout => true,
                 SimFaultKind::RackLoss => cluster.rack(*other_machine) == cluster.rack(machine),
+                SimFaultKind::HostLoss if cluster.role(machine) == Role::Node => {
+                    cluster.host(*other_machine) == cluster.host(machine)
+                }
                 _ => *other_machine == machine,
             };
             let affected_machines: Vec<MachineId> =
@@ -141,6 +142,10 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
             replicas::roll_back_replica(&cluster, machine, fault.duration).await?;
         }
         SimFaultKind::RaftPanic => replicas::panic_raft_cores(&cluster, machine).await?,
+        SimFaultKind::TornRecord => storage::tear_records(&cluster, &fault).await,
+        SimFaultKind::NodeRollback => storage::roll_back_node(&cluster, &fault).await?,
+        SimFaultKind::CloneNode => storage::clone_node(&cluster, &fault).await?,
+        SimFaultKind::ReplaceDisk => storage::replace_disk(&cluster, &fault).await?,
         SimFaultKind::Throttle => {
             faults::set_bandwidth_limit(machine, 16_000 << (fault.random_parameter % 6));
             sleep(fault.duration).await;
@@ -177,7 +182,7 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
             faults::set_disk_fault(machine, None);
         }
         SimFaultKind::FlipBits | SimFaultKind::LostWrite | SimFaultKind::StrayWrite => {
-            let damage_description = corrupt_disk(&cluster, &fault)
+            let damage_description = storage::corrupt_disk(&cluster, &fault)
                 .await
                 .unwrap_or_else(|error| format!("{error:#}"));
             kernel::trace_message(&format!("machine {machine}: {damage_description}"));
@@ -208,18 +213,6 @@ fn pick_peer(cluster: &Cluster, machine: MachineId, random_value: u64) -> Machin
         .filter(|peer| cluster.role(*peer) != Role::Node || cluster.id_in_role(*peer) == 1)
         .collect();
     peers[(random_value % peers.len() as u64) as usize]
-}
-
-/// Corrupts a node's stored data, and returns a description of the damage.
-async fn corrupt_disk(cluster: &Cluster, fault: &Fault) -> Result<String> {
-    let disk_dir = Path::new(&cluster.machine_dir(fault.machine)).join("target");
-    let mut rng = StdRng::seed_from_u64(fault.random_parameter);
-    if fault.kind == SimFaultKind::FlipBits {
-        return flip_bits(&disk_dir, &mut rng);
-    }
-    let snapshot = DiskSnapshot::take(&disk_dir)?;
-    sleep(fault.duration).await;
-    snapshot.lose_writes(fault.kind == SimFaultKind::StrayWrite, &mut rng)
 }
 
 /// Sends a cluster command as an operator would, and retries until the metadata service responds. A

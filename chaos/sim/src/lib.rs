@@ -25,6 +25,7 @@ mod plan;
 mod replicas;
 mod run;
 mod soak;
+mod storage;
 mod world;
 
 use anyhow::{Result, bail};
@@ -62,6 +63,22 @@ struct Arguments {
     /// Number of storage nodes.
     #[arg(long, value_name = "N", default_value_t = 14, value_parser = clap::value_parser!(u16).range(3..=40))]
     nodes: u16,
+    /// Number of hosts that the storage nodes share [default: one for each node].
+    #[arg(long, value_name = "N", conflicts_with = "permanent", value_parser = clap::value_parser!(u16).range(3..=40))]
+    hosts: Option<u16>,
+    /// Number of disks per storage node.
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=4))]
+    disks: u16,
+    /// Use small disks, and fill this percentage of them before the load. After the faults, repair
+    /// has to finish, and deleting small objects has to make space.
+    #[arg(
+        long,
+        value_name = "PERCENT",
+        value_parser = clap::value_parser!(u8).range(10..=97),
+        requires = "plain",
+        conflicts_with_all = ["permanent", "direct_reads", "backups", "remotes", "appends", "cache", "shares"]
+    )]
+    fill: Option<u8>,
     /// Number of gateways.
     #[arg(long, value_name = "N", default_value_t = 2, value_parser = clap::value_parser!(u16).range(1..=8))]
     gateways: u16,
@@ -99,7 +116,8 @@ struct Arguments {
     #[arg(long, conflicts_with = "faults")]
     permanent: bool,
     /// Comma-separated fault kinds to inject at random, or `none` [default: all except `split`,
-    /// `move`, `rollback`, `throttle` and `raft-panic`]. An entry of the form
+    /// `move`, `rollback`, `throttle`, `raft-panic`, `host-loss`, `torn-record`, `node-rollback`,
+    /// `clone-node` and `replace-disk`]. An entry of the form
     /// KIND@MACHINE:START+DURATION, such as `kill@18:500+200`, injects that exact fault with every
     /// seed. START and DURATION are in milliseconds.
     #[arg(long, value_name = "LIST", value_parser = parse_faults)]
@@ -128,7 +146,7 @@ struct Arguments {
 enum SimCommand {
     /// Check that the simulation detects each planted bug (requires the feature planted-bugs).
     Bugs(bugs::BugsArguments),
-    /// Run fresh seeds with varied options for a given time, and print how to repeat each failure.
+    /// Run fresh seeds with random features and faults for a given time, and print their options.
     Soak(soak::SoakArguments),
 }
 
@@ -145,11 +163,14 @@ impl Arguments {
             format!("--load-s={}", self.load_s),
             format!("--metas={}", self.metas),
             format!("--nodes={}", self.nodes),
+            format!("--disks={}", self.disks),
             format!("--gateways={}", self.gateways),
             format!("--clients={}", self.clients),
             format!("--bytes-max={}", self.bytes_max.0),
             format!("--timeout-scale={}", self.timeout_scale),
         ];
+        options.extend(self.hosts.map(|count| format!("--hosts={count}")));
+        options.extend(self.fill.map(|percent| format!("--fill={percent}")));
         let flags = [
             ("--direct-reads", self.direct_reads),
             ("--plain", self.plain),
@@ -219,6 +240,12 @@ fn run_seeds(arguments: &Arguments) -> Result<bool> {
         bail!(
             "invalid --load-s {}: must be between 0.1 and 3600",
             arguments.load_s
+        );
+    }
+    if arguments.hosts > Some(arguments.nodes) {
+        bail!(
+            "invalid --hosts: must not exceed --nodes {}",
+            arguments.nodes
         );
     }
     if arguments.fault_spec().includes(SimFaultKind::RaftPanic) && !ARE_COMPILED_IN {

@@ -3,7 +3,7 @@
 //!
 //! At any time, faults affect at most:
 //!
-//! - [`FAULTY_NODES_MAX`] storage nodes, or one in a [small](is_small_cluster) cluster;
+//! - [`FAULTY_NODES_MAX`] storage nodes, or one in a cluster with [few](is_small_cluster) hosts;
 //! - a minority of the metadata replicas;
 //! - all but one of the gateways.
 //!
@@ -97,6 +97,16 @@ pub enum SimFaultKind {
     /// Inject a panic into the tasks that run a metadata replica's Raft logic. Requires a build
     /// with `--features planted-bugs`.
     RaftPanic,
+    /// Cut the power of all nodes on a node's host.
+    HostLoss,
+    /// Restart a node without some of the blocks that it has written while the fault lasted.
+    TornRecord,
+    /// Snapshot a node's disks. When the fault ends, restart the node from that stale snapshot.
+    NodeRollback,
+    /// Run a copy of a node's machine at another address, while the original runs or reboots.
+    CloneNode,
+    /// Take a disk away from a node. When the fault ends, replace it with an empty one.
+    ReplaceDisk,
 }
 
 impl SimFaultKind {
@@ -105,13 +115,13 @@ impl SimFaultKind {
         Self::value_variants()
             .iter()
             .copied()
-            .filter(|kind| *kind != Self::Split && !kind.applies_only_to_replicas())
+            .take_while(|kind| *kind != Self::Split)
             .collect()
     }
 
     /// Whether the fault hits several machines, and so must not overlap another fault.
     fn is_exclusive(self) -> bool {
-        matches!(self, Self::Blackout | Self::RackLoss)
+        matches!(self, Self::Blackout | Self::RackLoss | Self::HostLoss)
     }
 
     fn applies_only_to_replicas(self) -> bool {
@@ -134,7 +144,7 @@ impl SimFaultKind {
 
     /// Returns whether random faults of this kind are limited to storage nodes.
     fn applies_only_to_nodes(self) -> bool {
-        matches!(self, Self::FullDisk | Self::Drain) || self.loses_data()
+        matches!(self, Self::FullDisk | Self::Drain | Self::HostLoss) || self.loses_data()
     }
 
     /// Returns whether this kind can make a node lose stored data.
@@ -142,7 +152,25 @@ impl SimFaultKind {
         matches!(
             self,
             Self::FailingDisk | Self::FlipBits | Self::LostWrite | Self::StrayWrite
+        ) || self.loses_recent_writes()
+    }
+
+    /// Whether a node may lose all its shards of the stripes that were written before the fault
+    /// ended.
+    fn loses_recent_writes(self) -> bool {
+        matches!(
+            self,
+            Self::TornRecord | Self::NodeRollback | Self::CloneNode | Self::ReplaceDisk
         )
+    }
+
+    /// Returns the upper limit for the duration of a random fault, in milliseconds.
+    fn duration_ms_max(self) -> u64 {
+        match self {
+            // Long enough for the cluster to give up on the node or the disk.
+            Self::CloneNode | Self::ReplaceDisk => 8_000,
+            _ => 1_500,
+        }
     }
 }
 
@@ -336,8 +364,8 @@ fn random_faults(
         let Some(machine) = pick_random(&mut rng, &candidate_machines) else {
             continue;
         };
-        let duration =
-            random_millis(&mut rng, 20, 1_500).min(load_duration.saturating_sub(start_offset));
+        let duration = random_millis(&mut rng, 20, kind.duration_ms_max())
+            .min(load_duration.saturating_sub(start_offset));
         let fault = Fault {
             start_offset,
             duration,
@@ -388,7 +416,20 @@ fn is_within_budget(
     if overlapping_faults.any(|fault| fault.kind.is_exclusive() || new_fault.kind.is_exclusive()) {
         return false;
     }
-    let is_cluster_small = is_small_cluster(cluster.machines_with_role(Role::Node).count());
+    let is_cluster_small = is_small_cluster(cluster.host_count());
+    let all_faults = || planned_faults.iter().chain([new_fault]);
+    let count_of = |kind| all_faults().filter(|fault| fault.kind == kind).count();
+    // Every stripe survives the loss of one node's shards, but not always of two nodes', nor of one
+    // while a drain crowds the stripes of a small cluster.
+    if all_faults().any(|fault| fault.kind.loses_recent_writes())
+        && (data_loss_machines.len() > 1 || is_cluster_small && count_of(SimFaultKind::Drain) > 0)
+    {
+        return false;
+    }
+    // After its first replacement, a node replaces disks by itself.
+    if count_of(SimFaultKind::ReplaceDisk) > 1 {
+        return false;
+    }
     // Some faults displace shards: the shards are written to substitute nodes instead of their
     // assigned ones. In a small cluster, a substitute may then hold more shards of a stripe than
     // the stripe can afford to lose. So allow no data loss after such a fault.
@@ -396,6 +437,7 @@ fn is_within_budget(
         |fault: &Fault| cluster.role(fault.machine) != Role::Meta || fault.kind.is_exclusive();
     if is_cluster_small
         && new_fault.kind.loses_data()
+        && !new_fault.kind.loses_recent_writes()
         && planned_faults.iter().any(may_displace_shards)
     {
         return false;

@@ -5,13 +5,13 @@
 //! - making a replica's Raft cores panic. A Raft core is the task that runs one group's Raft logic.
 
 use crate::cluster::{Cluster, Role};
-use crate::kernel::{self, MachineId, faults};
+use crate::kernel::{self, MachineId};
+use crate::storage::take_snapshot;
 use anyhow::{Context, Result};
-use std::fs::{self, File};
-use std::io;
-use std::os::unix::fs::FileExt;
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use tenfour_chaos::faults::volumes::move_durably;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_types::bugs::RAFT_PANIC_FILE;
@@ -36,45 +36,12 @@ pub async fn roll_back_replica(
 ) -> Result<()> {
     let data_dir = replica_data_dir(cluster, machine);
     let snapshot_dir = data_dir.with_extension("snapshot");
-    faults::set_frozen(machine, true);
-    let copy_result = copy_durably(&data_dir, &snapshot_dir);
-    faults::set_frozen(machine, false);
-    copy_result.context("failed to snapshot the replica's data directory")?;
+    take_snapshot(machine, &data_dir, &snapshot_dir)?;
     sleep(snapshot_age).await;
-    cluster.mark_stopped(machine);
-    faults::kill(machine);
-    fs::remove_dir_all(&data_dir)?;
-    fs::rename(&snapshot_dir, &data_dir)?;
-    File::open(cluster.machine_dir(machine))?.sync_all()?;
+    cluster.kill_server(machine);
+    move_durably(&snapshot_dir, &data_dir)?;
     cluster.start_server(machine);
     Ok(())
-}
-
-/// Copies and flushes a file or directory tree. Preserves holes, because the replica's storage
-/// engines preallocate large files.
-fn copy_durably(source_path: &Path, destination_path: &Path) -> io::Result<()> {
-    let file_metadata = fs::metadata(source_path)?;
-    if file_metadata.is_dir() {
-        fs::create_dir(destination_path)?;
-        for entry in fs::read_dir(source_path)? {
-            let name = entry?.file_name();
-            copy_durably(&source_path.join(&name), &destination_path.join(&name))?;
-        }
-        return File::open(destination_path)?.sync_all();
-    }
-    let source_file = File::open(source_path)?;
-    let destination_file = File::create(destination_path)?;
-    destination_file.set_len(file_metadata.len())?;
-    let zeros = vec![0; 64 << 10];
-    let mut buffer = zeros.clone();
-    let mut offset = 0;
-    while let bytes_read @ 1.. = source_file.read_at(&mut buffer, offset)? {
-        if buffer[..bytes_read] != zeros[..bytes_read] {
-            destination_file.write_all_at(&buffer[..bytes_read], offset)?;
-        }
-        offset += bytes_read as u64;
-    }
-    destination_file.sync_all()
 }
 
 /// Makes a replica's Raft core tasks panic, by creating `RAFT_PANIC_FILE` in its data directory.

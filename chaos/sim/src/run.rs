@@ -4,7 +4,7 @@
 //! The history is the record of all client operations and their outcomes. A violation is a failed
 //! check of an invariant. `docs/TESTING.md` lists the invariants under ids such as I7.
 
-use crate::cluster::{Cluster, ClusterSize, Role, SERVER_PORT, ServerOptions};
+use crate::cluster::{Cluster, ClusterSize, Role, SERVER_PORT, ServerOptions, original_of};
 use crate::inject::inject_faults;
 use crate::kernel;
 use crate::liveness;
@@ -22,6 +22,7 @@ use tenfour_chaos::checks::availability::{
     RECOVERY_TIMEOUT, verify_all_data_readable, verify_endpoints_accept_writes,
 };
 use tenfour_chaos::checks::cache::{CacheCounts, CacheWorkload};
+use tenfour_chaos::checks::capacity::Filler;
 use tenfour_chaos::checks::convergence::{
     REPAIR_TIMEOUT, unreachable_cluster_violation, wait_for_convergence_via,
 };
@@ -29,6 +30,7 @@ use tenfour_chaos::checks::disks;
 use tenfour_chaos::checks::handles;
 use tenfour_chaos::checks::replicas::ElectionMonitor;
 use tenfour_chaos::checks::shares::ShareWorkload;
+use tenfour_chaos::checks::survival::ToleranceAudit;
 use tenfour_chaos::checks::{self, Violation, spread};
 use tenfour_chaos::cluster::harness_gateway_config;
 use tenfour_chaos::load::direct::DirectReader;
@@ -43,7 +45,6 @@ use tenfour_chaos::load::versioned::VersionedBucketClient;
 use tenfour_chaos::load::workload::{HistoryRecorder, WorkloadClient};
 use tenfour_client::S3;
 use tenfour_daemon::internal_gateway::start_internal_gateway;
-use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_types::TimeScale;
 use tenfour_types::bugs::RAFT_PANIC_FILE;
 use tokio::task::{JoinSet, LocalSet};
@@ -70,6 +71,8 @@ pub struct RunOptions {
     pub use_shares: bool,
     pub use_remotes: bool,
     pub use_appends: bool,
+    /// How full the cluster is when the load starts.
+    pub fill_percent: Option<u8>,
     /// Whether faults never end, in place of those of `fault_spec`.
     pub has_permanent_faults: bool,
     pub fault_spec: FaultSpec,
@@ -127,6 +130,8 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
         // An append is rejected if its gateway's default encryption differs from the object's.
         has_encrypting_gateways: !options.use_appends,
         marks_nodes_out: options.has_permanent_faults,
+        has_small_disks: options.fill_percent.is_some(),
+        replaces_lost_disks: !options.fault_spec.includes(SimFaultKind::ReplaceDisk),
     };
     let (cluster, metadata) =
         Cluster::start(options.cluster_size, options.time_scale, server_options).await?;
@@ -173,6 +178,12 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     let mut share_workload = None;
     if options.use_shares {
         share_workload = Some(ShareWorkload::start(&metadata, &cluster.s3_endpoints()).await?);
+    }
+    let mut filler = None;
+    if let Some(percent) = options.fill_percent {
+        let s3_url = cluster.s3_endpoints().pop();
+        let s3_url = s3_url.context("the cluster has no gateway")?;
+        filler = Some(Filler::fill(metadata.clone(), &s3_url, percent).await?);
     }
     kernel::trace_message("the cluster is up; starting the load");
     let history_recorder = HistoryRecorder::default();
@@ -275,6 +286,7 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     } else {
         injection.await
     };
+    let audit = ToleranceAudit::new(metadata.clone(), cluster.host_dirs(), Instant::now());
     client_tasks.join_all().await;
     // Wait for the permission changes in flight. Otherwise, the checks below could see the effect
     // of a change that is not in the history yet.
@@ -292,6 +304,9 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     // Do the final writes before the final reads, so that the overwritten data is garbage-collected
     // while the reads are running.
     let mut violations = Vec::new();
+    if let Some(filler) = filler {
+        violations.extend(audit.during(filler.finish()).await.unwrap_or_else(Some));
+    }
     if options.has_permanent_faults {
         violations.extend(liveness::verify_service(&endpoints, &history_recorder, seed).await);
     }
@@ -340,36 +355,25 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
             .map(|error| Violation::new("I7", format!("{error:#}"))),
     );
     let has_fault = |kind| faults.iter().any(|fault| fault.kind == kind);
-    // Draining one of three nodes leaves a cluster of two, which has no spread rule.
-    if options.cluster_size.node_count > 3 || !has_fault(SimFaultKind::Drain) {
+    // Draining one of three hosts leaves a cluster of two, which has no spread rule.
+    if cluster.host_count() > 3 || !has_fault(SimFaultKind::Drain) {
         let log_lines = kernel::take_watched_output();
         let log_lines = log_lines.iter().map(String::as_str);
         violations.extend(spread::check_spread(
             log_lines,
             has_fault(SimFaultKind::FullDisk),
+            |node_id| cluster.host_of_node(node_id),
         ));
     }
     // Wait for repair and garbage collection (convergence) only if there is no violation so far.
     // Lost data cannot be repaired, so the wait would only time out.
     if violations.is_empty() && options.has_permanent_faults {
-        violations.extend(liveness::verify_convergence(&metadata).await);
+        let convergence = liveness::verify_convergence(&metadata);
+        violations.extend(audit.during(convergence).await.unwrap_or_else(Some));
     } else if violations.is_empty() {
         kernel::trace_message("everything was read back; waiting for all stripes to be intact");
         lifecycle_day_task.abort_all();
         let may_have_lost_data = faults.iter().any(|fault| fault.kind.loses_data());
-        // If a node crashes before it has indexed a shard whose write its disk lost, no trace of the
-        // shard remains on that node. Only a scrub finds that it is missing.
-        let has_any_fault = |kinds: &[SimFaultKind]| kinds.iter().any(|kind| has_fault(*kind));
-        if has_any_fault(&[SimFaultKind::LostWrite, SimFaultKind::StrayWrite])
-            && has_any_fault(&[
-                SimFaultKind::Kill,
-                SimFaultKind::PowerCut,
-                SimFaultKind::RackLoss,
-                SimFaultKind::Blackout,
-            ])
-        {
-            metadata.cluster_command(ClusterCommand::Scrub).await??;
-        }
         // Read all objects once more after convergence. If an object's stripes were
         // garbage-collected by mistake, their metadata is gone too. Comparing the disks with the
         // metadata then finds nothing wrong, so only a read detects the loss.
@@ -390,13 +394,8 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
             }
             violations
         };
-        let final_check_result = verify_after_convergence(
-            &cluster,
-            options.cluster_size.meta_replica_count,
-            may_have_lost_data,
-            read_back,
-        )
-        .await;
+        let final_check_result =
+            verify_after_convergence(&cluster, audit, may_have_lost_data, read_back).await;
         violations.extend(
             final_check_result.unwrap_or_else(|error| vec![unreachable_cluster_violation(&error)]),
         );
@@ -419,6 +418,12 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
             server_exits.remove(index);
         }
     }
+    // Of a node and its clone, the one that is rejected may exit.
+    server_exits.retain(|(machine, _)| {
+        !faults.iter().any(|fault| {
+            fault.kind == SimFaultKind::CloneNode && fault.machine == original_of(*machine)
+        })
+    });
     let exit_messages = server_exits.into_iter().map(|(machine, exit_status)| {
         format!(
             "{:?} {machine} ended with status {exit_status}",
@@ -441,8 +446,8 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     })
 }
 
-/// Waits for repair and garbage collection to finish (convergence), and calls `read_back`. Then
-/// stops the cluster, and compares its disks with the metadata.
+/// Waits for repair and garbage collection to finish (convergence) while `audit` checks the health
+/// report, and calls `read_back`. Then stops the cluster, and compares its disks with the metadata.
 ///
 /// A corrupted disk may have lost the tombstones that mark shards as deleted. Such shards are still
 /// on disk but are not in the node's shard index, so they are never garbage-collected.
@@ -452,15 +457,19 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
 /// indexes include those shards, so garbage collection removes them.
 async fn verify_after_convergence(
     cluster: &Cluster,
-    meta_replica_count: usize,
+    audit: ToleranceAudit,
     may_have_lost_data: bool,
     read_back: impl AsyncFn() -> Vec<Violation>,
 ) -> Result<Vec<Violation>> {
     let gateway = start_internal_gateway(&Cluster::read_cluster_section()?, "tcp".parse()?).await?;
     let mut may_retry_with_rebuilt_indexes = may_have_lost_data;
+    let wait_for_convergence =
+        || wait_for_convergence_via(&gateway, cluster.voter_count(), REPAIR_TIMEOUT, true);
+    let mut convergence = match audit.during(wait_for_convergence()).await {
+        Ok(convergence) => convergence,
+        Err(violation) => return Ok(vec![violation]),
+    };
     loop {
-        let convergence =
-            wait_for_convergence_via(&gateway, meta_replica_count, REPAIR_TIMEOUT, true).await;
         let mut violations = convergence.violations();
         violations.extend(read_back().await);
         kernel::trace_message("the cluster is quiescent; checking its disks");
@@ -481,6 +490,7 @@ async fn verify_after_convergence(
         cluster
             .machines()
             .for_each(|machine| cluster.start_server(machine));
+        convergence = wait_for_convergence().await;
     }
 }
 

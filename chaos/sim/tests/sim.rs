@@ -91,6 +91,24 @@ fn power_cut_during_a_split_keeps_replicas_equal() {
     assert!(succeeded, "{output_text}");
 }
 
+/// `--list` also parses the options of each run, which rejects conflicting ones.
+#[test]
+fn soak_combines_features_and_faults() {
+    let list = || run_sim(&["soak", "--seed", "1", "--list", "3000"]);
+    let (succeeded, commands) = list();
+    assert!(succeeded, "{commands}");
+    assert_eq!(commands, list().1);
+    for words in [
+        ["--appends", "--cache", "split"],
+        ["--hosts", "--backups", "host-loss"],
+        ["--disks 2", "--fill", "replace-disk"],
+        ["--nodes 3", "node-rollback", "clone-node"],
+    ] {
+        let has_all_words = |command: &str| words.iter().all(|word| command.contains(word));
+        assert!(commands.lines().any(has_all_words), "{words:?}");
+    }
+}
+
 #[test]
 fn invalid_options_are_reported() {
     let (succeeded, output_text) = run_sim(&["--faults", "rain"]);

@@ -54,6 +54,24 @@ impl StripeTable {
             rows: fetch_all_stripes(metadata).await?,
         })
     }
+
+    /// Returns the stripes that are still live in `later_table`, and have the same placement there.
+    pub(super) fn stripes_unchanged_in<'a>(
+        &'a self,
+        later_table: &'a Self,
+    ) -> impl Iterator<Item = &'a StripeRow> {
+        self.rows.iter().filter(move |row| {
+            let later_row = later_table
+                .rows
+                .binary_search_by_key(&row.id, |candidate| candidate.id)
+                .ok()
+                .map(|index| &later_table.rows[index]);
+            later_row.is_some_and(|later_row| {
+                later_row.live_bytes > 0
+                    && (later_row.group, &later_row.overrides) == (row.group, &row.overrides)
+            }) && self.map.placement_group(row.group) == later_table.map.placement_group(row.group)
+        })
+    }
 }
 
 /// The result of waiting for a cluster to finish repair and garbage collection.

@@ -9,7 +9,7 @@
 use crate::checks::Violation;
 use crate::checks::convergence::StripeTable;
 use anyhow::{Context, Result};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt;
 use std::path::{Path, PathBuf};
 use tenfour_erasure::{crc64, verify_blocks};
@@ -95,6 +95,20 @@ pub fn compare_disks(cluster_dir: &Path, table: &StripeTable) -> Result<DiskRepo
         anyhow::Ok(())
     })?;
     Ok(build_report(copies_by_disk, table))
+}
+
+/// Returns the intact shards of each disk that is a subdirectory of `dir`.
+pub(super) fn read_intact_shards(dir: &Path) -> Result<Vec<(DiskId, HashSet<ShardKey>)>> {
+    let mut disks = Vec::new();
+    for entry in std::fs::read_dir(dir)? {
+        let disk_dir = entry?.path();
+        if let Ok(Some(superblock)) = read_superblock_from_dir(&disk_dir) {
+            let copies = read_disk_shards(&disk_dir, &superblock)?.into_iter();
+            let intact_keys = copies.filter_map(|(key, copy)| copy.is_intact.then_some(key));
+            disks.push((superblock.disk_id, intact_keys.collect()));
+        }
+    }
+    Ok(disks)
 }
 
 /// Returns the disk directories of all nodes.

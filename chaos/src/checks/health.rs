@@ -213,7 +213,7 @@ pub async fn sample_health_reports(
         let upper_bound = match (&earlier_table, &later_table) {
             (Some(earlier_table), Some(later_table)) => FailureTolerance::upper_bound(
                 &earlier_table.map,
-                unchanged_stripes(earlier_table, later_table),
+                earlier_table.stripes_unchanged_in(later_table),
                 &processes_down_throughout,
             ),
             _ => FailureTolerance::upper_bound(
@@ -239,25 +239,6 @@ pub async fn sample_health_reports(
         sleep(SAMPLE_INTERVAL).await;
     }
     samples
-}
-
-/// Returns the live stripes whose placement is the same in both tables.
-fn unchanged_stripes<'a>(
-    earlier_table: &'a StripeTable,
-    later_table: &'a StripeTable,
-) -> impl Iterator<Item = &'a StripeRow> {
-    earlier_table.rows.iter().filter(move |row| {
-        let later_row = later_table
-            .rows
-            .binary_search_by_key(&row.id, |candidate| candidate.id)
-            .ok()
-            .map(|index| &later_table.rows[index]);
-        later_row.is_some_and(|later_row| {
-            later_row.live_bytes > 0
-                && (later_row.group, &later_row.overrides) == (row.group, &row.overrides)
-        }) && earlier_table.map.placement_group(row.group)
-            == later_table.map.placement_group(row.group)
-    })
 }
 
 /// Returns the names of the processes that are dead, or stopped by a signal. Each stopped process

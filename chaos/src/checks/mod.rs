@@ -5,6 +5,7 @@ pub mod accounting;
 pub mod appends;
 pub mod availability;
 pub mod cache;
+pub mod capacity;
 pub mod convergence;
 pub mod disks;
 pub mod handles;
@@ -16,6 +17,7 @@ pub mod register;
 pub mod replicas;
 pub mod shares;
 pub mod spread;
+pub mod survival;
 pub mod versions;
 
 pub use crate::violation::Violation;

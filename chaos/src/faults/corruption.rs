@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 /// Number of bits flipped per fault. The number is high because most data on a busy disk belongs to
 /// overwritten objects, so only a few flips hit live data.
@@ -141,6 +142,53 @@ impl DiskSnapshot {
             changed_blocks.len()
         ))
     }
+}
+
+/// The state of a disk before the writes that a crash is going to tear.
+pub struct PendingTear {
+    disk_dir: PathBuf,
+    snapshot: DiskSnapshot,
+    index_modified_at: SystemTime,
+}
+
+impl PendingTear {
+    pub fn new(disk_dir: &Path) -> Result<Self> {
+        Ok(Self {
+            disk_dir: disk_dir.to_owned(),
+            index_modified_at: last_modification(&disk_dir.join("index"))?,
+            snapshot: DiskSnapshot::take(disk_dir)?,
+        })
+    }
+
+    /// Whether the dead node's next start will verify all that was written since `new`. It verifies
+    /// only the newest segment, and only from the index's last checkpoint on.
+    pub fn is_read_at_start(&self) -> Result<bool> {
+        let mut changed_segment_count = 0;
+        for path in list_segments(&self.disk_dir)? {
+            let content = std::fs::read(&path)?;
+            changed_segment_count += usize::from(self.snapshot.0.get(&path) != Some(&content));
+        }
+        let index_modified_at = last_modification(&self.disk_dir.join("index"))?;
+        Ok(changed_segment_count == 1 && index_modified_at == self.index_modified_at)
+    }
+
+    /// Reverts some of the blocks that were written since `new`, as a drive does that loses its
+    /// cache. That tears a record or, if the block is its header, removes it. Returns a description
+    /// of what was done.
+    pub fn tear(self, rng: &mut StdRng) -> Result<String> {
+        self.snapshot.lose_writes(false, rng)
+    }
+}
+
+/// Returns the latest modification time in a directory tree.
+fn last_modification(path: &Path) -> Result<SystemTime> {
+    let mut modified_at = std::fs::metadata(path)?.modified()?;
+    if path.is_dir() {
+        for entry in std::fs::read_dir(path)? {
+            modified_at = modified_at.max(last_modification(&entry?.path())?);
+        }
+    }
+    Ok(modified_at)
 }
 
 #[cfg(test)]

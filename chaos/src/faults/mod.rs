@@ -4,6 +4,7 @@
 
 pub mod corruption;
 pub mod proxy;
+pub mod volumes;
 
 use crate::cluster::{Cluster, SMALL_DISK_BYTES};
 use crate::load::workload::HistoryRecorder;

@@ -8,6 +8,7 @@
 
 mod machines;
 pub mod partial;
+pub mod survival;
 
 use crate::checks::availability::RECOVERY_TIMEOUT;
 use crate::checks::convergence::REPAIR_TIMEOUT;
@@ -86,7 +87,7 @@ async fn run_on_hosts(
 async fn start_cluster(hosts: &mut SimulatedHosts) -> Result<Metadata> {
     (1..=INITIAL_HOST_COUNT).try_for_each(|host_number| hosts.start_host(host_number))?;
     let metadata = connect_with_retry(&hosts.read_cluster_section()?, RECOVERY_TIMEOUT).await?;
-    wait_for_nodes(&metadata, INITIAL_HOST_COUNT).await?;
+    wait_for_nodes(&metadata, INITIAL_HOST_COUNT * hosts.nodes_per_host()).await?;
     metadata
         .cluster_command(ClusterCommand::BuildPlacementGroups { count: None })
         .await??;
@@ -100,13 +101,7 @@ async fn start_cluster(hosts: &mut SimulatedHosts) -> Result<Metadata> {
 
 async fn run_scenario(mut hosts: SimulatedHosts) -> Result<()> {
     let metadata = start_cluster(&mut hosts).await?;
-    let workload = Workload {
-        clients_by_host: (1..=INITIAL_HOST_COUNT)
-            .map(|host_number| Ok((host_number, hosts.create_s3_client(host_number)?)))
-            .collect::<Result<_>>()?,
-        last_killed_host_number: Cell::new(None),
-        acknowledged_objects: RefCell::default(),
-    };
+    let workload = Workload::new(&hosts)?;
     tokio::select! {
         result = kill_hosts_and_expand(&mut hosts, &metadata, &workload) => result?,
         result = workload.store_until_failure() => result?,
@@ -236,6 +231,16 @@ struct Workload {
 }
 
 impl Workload {
+    fn new(hosts: &SimulatedHosts) -> Result<Self> {
+        Ok(Self {
+            clients_by_host: (1..=INITIAL_HOST_COUNT)
+                .map(|host_number| Ok((host_number, hosts.create_s3_client(host_number)?)))
+                .collect::<Result<_>>()?,
+            last_killed_host_number: Cell::new(None),
+            acknowledged_objects: RefCell::default(),
+        })
+    }
+
     /// Returns the client of a live gateway, chosen round-robin by `request_number`.
     fn live_gateway_client(&self, request_number: u64) -> &S3 {
         let live_clients = self
@@ -272,13 +277,17 @@ impl Workload {
         bail!("the writer has used up its range of object numbers, and cannot name another object")
     }
 
-    /// Waits until `PUTS_PER_PHASE` more PUTs have succeeded, and then reads every acknowledged
-    /// object, without retries.
-    async fn verify_puts_and_reads(&self, phase_name: &str) -> Result<()> {
+    /// Waits until `PUTS_PER_PHASE` more PUTs have succeeded.
+    async fn wait_for_puts(&self) {
         let required_object_count = self.acknowledged_objects.borrow().len() + PUTS_PER_PHASE;
         while self.acknowledged_objects.borrow().len() < required_object_count {
             sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Waits for more PUTs, and then reads every acknowledged object, without retries.
+    async fn verify_puts_and_reads(&self, phase_name: &str) -> Result<()> {
+        self.wait_for_puts().await;
         let objects = self.acknowledged_objects.borrow().clone();
         for (object_number, (key, body)) in (0..).zip(&objects) {
             let result = self

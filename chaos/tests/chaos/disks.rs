@@ -11,6 +11,7 @@ use std::sync::mpsc::channel;
 use std::time::Duration;
 use tenfour_chaos::checks::convergence::StripeTable;
 use tenfour_chaos::checks::disks::compare_disks;
+use tenfour_chaos::checks::survival::{HostDir, StoredShards};
 use tenfour_erasure::{block_sums, crc64};
 use tenfour_node::disk::{AlignedBuffer, RealDisk};
 use tenfour_node::store::{DiskSettings, DiskStore, VerifiedRecord};
@@ -200,6 +201,41 @@ fn reports_intact_damaged_missing_and_orphaned_shards() {
         "{:?}",
         report.shard_problems
     );
+}
+
+#[test]
+fn tolerance_follows_the_shards_on_the_disks_and_the_real_hosts() {
+    let cluster_dir = tempfile::tempdir().unwrap();
+    let map = cluster_map();
+    store_shards(cluster_dir.path(), &map, &[numbered_stripe_id(1)]);
+    let node_dir = |number: usize| cluster_dir.path().join(format!("node-{number:02}"));
+    let row = stripe_row(&map, 1);
+    let tolerance = |host_count: usize, has_silent_damage: bool| {
+        let host_dir = |number| HostDir {
+            host: number % host_count,
+            path: node_dir(number),
+            has_silent_damage,
+        };
+        let dirs: Vec<HostDir> = (1..=14).map(host_dir).collect();
+        let shards = StoredShards::read(&dirs).unwrap();
+        let survives = |lost_count: &usize| {
+            let stripe = shards.find_endangered_stripe(&map, [&row].into_iter(), *lost_count);
+            stripe.is_none()
+        };
+        (0..14).take_while(survives).last()
+    };
+    assert_eq!(tolerance(14, false), Some(4));
+    assert_eq!(tolerance(7, false), Some(2));
+    assert_eq!(tolerance(3, false), Some(0));
+
+    std::fs::remove_file(node_dir(5).join("target/segment-00000000")).unwrap();
+    assert_eq!(tolerance(14, false), Some(3));
+    let segment_path = node_dir(6).join("target/segment-00000000");
+    let mut segment_contents = std::fs::read(&segment_path).unwrap();
+    segment_contents[8192 + payload_offset_bytes(PAYLOAD_BYTES)] ^= 1;
+    std::fs::write(&segment_path, segment_contents).unwrap();
+    assert_eq!(tolerance(14, false), Some(2));
+    assert_eq!(tolerance(14, true), Some(4));
 }
 
 #[test]

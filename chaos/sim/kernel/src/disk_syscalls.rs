@@ -439,6 +439,7 @@ fn statx(world: &mut World, inode_number: u64, out_address: usize) -> Result<usi
     (buf.stx_mode, buf.stx_nlink, buf.stx_size) = (mode as u16, link_count as u32, size);
     (buf.stx_blksize, buf.stx_blocks) = (4096, size.div_ceil(512));
     buf.stx_mtime.tv_sec = (modified_at_ns / 1_000_000_000) as i64;
+    buf.stx_mtime.tv_nsec = (modified_at_ns % 1_000_000_000) as u32;
     user::write_value(out_address, buf);
     Ok(0)
 }
