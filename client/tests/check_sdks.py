@@ -6,7 +6,10 @@
 """
 
 import argparse
+import functools
+import importlib.util
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -18,8 +21,8 @@ sys.path.insert(0, str(CLIENT / "python" / "tests"))
 import harness  # noqa: E402 - it is beside the checks of the Python package
 from harness import Cluster, Stopped, check  # noqa: E402
 
-# Examples and headers of release be64bb09, frozen.
-RELEASED = CLIENT / "tests" / "released" / "be64bb09"
+# The frozen examples and headers of each release.
+RELEASE_0_2, RELEASE_0_3, RELEASE_0_4 = (CLIENT / "tests" / "released" / commit for commit in ("be64bb09", "d580d240", "f04d70f5"))
 C = ["cc", "-std=gnu11", "-Wall", "-Wextra", "-Werror", "-g"]
 # The package needs no other. GOGC makes Go's tools spend less time on garbage collection.
 OFFLINE = {"GOFLAGS": "-mod=mod", "GOTOOLCHAIN": "local", "GOPROXY": "off", "CC": "cc", "GOGC": "400"}
@@ -61,6 +64,14 @@ class Sdk:
         assert told.returncode == 0, f"{command}: {told.returncode}\n{told.stdout}{told.stderr}"
         return told.stdout
 
+    @functools.cached_property
+    def cpp(self):
+        """The C++ compiler, with the standard headers of tenfour.hpp precompiled. The CMake check compiles without them."""
+        header = self.folder / "standard.hpp"
+        header.write_text("".join(re.findall(r"#include <.*\n", (self.prefix / "include" / "tenfour.hpp").read_text())))
+        self.run(*CPP, "-pthread", "-x", "c++-header", header, "-o", f"{header}.gch")
+        return [*CPP, "-Winvalid-pch", "-include", header]
+
     def compiled(self, compiler, source):
         """The program of a source file, as its head says to compile it."""
         program = self.folder / source.stem
@@ -94,30 +105,43 @@ def c_example(sdk):
 
 @check
 def cpp_example(sdk):
-    program = sdk.compiled(CPP, CLIENT / "c" / "examples" / "hello.cpp")
+    program = sdk.compiled(sdk.cpp, CLIENT / "c" / "examples" / "hello.cpp")
     sdk.everywhere(program, said="12582912 bytes of step 1")
 
 
 @check
 def c_and_cpp_batches_and_handles(sdk):
     sdk.everywhere(sdk.compiled(C, CLIENT / "c" / "tests" / "batches.c"), said="passed")
-    sdk.everywhere(sdk.compiled(CPP, CLIENT / "c" / "examples" / "batches.cpp"), said="a cat, NoSuchKey, dog, small, dog, 2 pets, 5 bytes")
+    sdk.everywhere(sdk.compiled(sdk.cpp, CLIENT / "c" / "examples" / "batches.cpp"), said="a cat, NoSuchKey, dog, small, dog, 2 pets, 5 bytes")
 
 
 @check
 def cpp_log_example(sdk):
-    sdk.everywhere(sdk.compiled(CPP, CLIENT / "c" / "examples" / "log.cpp"), said="steps: one two three. 21 bytes")
+    sdk.everywhere(sdk.compiled(sdk.cpp, CLIENT / "c" / "examples" / "log.cpp"), said="steps: one two three. 21 bytes")
 
 
 @check
 def released_c_and_cpp_examples(sdk):
     """With today's headers, as when a user recompiles; and with the release's, as when only the library is replaced."""
-    for headers in [], [f"-I{RELEASED / 'include'}"]:
-        sdk.everywhere(sdk.compiled([*C, *headers], RELEASED / "hello.c"), said="bbbb, 4 of 100000 bytes")
-        sdk.everywhere(sdk.compiled([*CPP, *headers], RELEASED / "hello.cpp"), said="12582912 bytes of step 1")
-    release = RELEASED.with_name("d580d240")
-    for headers in [], [f"-I{release / 'include'}"]:
-        sdk.everywhere(sdk.compiled([*CPP, *headers], release / "batches.cpp"), said="a cat, NoSuchKey, dog, small, dog, 2 pets, 5 bytes")
+    for compiler, source, said in (
+        (C, RELEASE_0_2 / "hello.c", "bbbb, 4 of 100000 bytes"),
+        (sdk.cpp, RELEASE_0_2 / "hello.cpp", "12582912 bytes of step 1"),
+        (sdk.cpp, RELEASE_0_3 / "batches.cpp", "a cat, NoSuchKey, dog, small, dog, 2 pets, 5 bytes"),
+        (sdk.cpp, RELEASE_0_4 / "log.cpp", "steps: one two three. 21 bytes"),
+    ):
+        for headers in [], [f"-I{source.parent / 'include'}"]:
+            sdk.everywhere(sdk.compiled([*compiler, *headers], source), said=said)
+
+
+@check
+def released_python_appends_and_files(sdk):
+    python = {"PYTHONPATH": os.pathsep.join(sys.path)}
+    sdk.everywhere(sys.executable, RELEASE_0_4 / "log.py", said="followed 1000 readings with a mean of 22.0", **python)
+    if importlib.util.find_spec("fsspec"):
+        assert "passed over tcp" in sdk.run(sys.executable, RELEASE_0_4 / "readme.py", sdk.addresses["tcp"], **python)
+    else:
+        assert "CI" not in os.environ, "fsspec is not installed"
+        print("SKIPPED: fsspec is not installed for this Python", flush=True)
 
 
 @check
@@ -190,28 +214,33 @@ def go_package(sdk):
 
 
 @check
-def released_go_example_in_another_module(sdk):
+def released_go_examples_in_another_module(sdk):
     if not is_there("go", "golang-go"):
         return
     module, path = sdk.folder / "module", "github.com/tenfour-store/tenfour/client/go"
-    module.mkdir()
-    shutil.copy(RELEASED / "main.go", module)
-    for command in (("mod", "init", "hello"), ("mod", "edit", "-replace", f"{path}={CLIENT}/go"), ("get", path), ("build", "-o", "hello")):
+    for name, release in ("hello", RELEASE_0_2), ("log", RELEASE_0_4):
+        (module / name).mkdir(parents=True)
+        shutil.copy(release / "main.go", module / name)
+    for command in (("mod", "init", "app"), ("mod", "edit", "-replace", f"{path}={CLIENT}/go"), ("get", path), ("build", "-o", "bin/", "./...")):
         sdk.run("go", *command, folder=module, **OFFLINE)
-    assert "over tcp" in sdk.run(module / "hello", sdk.addresses["tcp"])
+    assert "over tcp" in sdk.run(module / "bin" / "hello", sdk.addresses["tcp"])
+    assert sdk.run(module / "bin" / "log", sdk.addresses["tcp"]) == 'first\n{"order":2}\n'
 
 
 def has_torch():
-    if subprocess.run([sys.executable, "-c", "import torch"], capture_output=True).returncode:
+    if not importlib.util.find_spec("torch"):
         print("SKIPPED: PyTorch is not installed for this Python: it takes 6 GB (pip install torch)", flush=True)
         return False
     return True
 
 
 @check
-def quick_torch_released_example(sdk):
+def quick_torch_released_examples(sdk):
+    """In one process, because importing PyTorch takes longer than the examples."""
     if has_torch():
-        assert "resumed at step 3" in sdk.run(sys.executable, RELEASED / "train.py", sdk.addresses["tcp"], PYTHONPATH=os.pathsep.join(sys.path))
+        programs = [str(RELEASE_0_2 / "train.py"), str(RELEASE_0_4 / "checkpoints.py"), str(RELEASE_0_4 / "load_checkpoint.py")]
+        command = [sys.executable, "-c", f"import runpy\nfor program in {programs}: runpy.run_path(program, run_name='__main__')", sdk.addresses["tcp"]]
+        assert "resumed at step 3" in sdk.run(*command, PYTHONPATH=os.pathsep.join(sys.path), AWS_ENDPOINT_URL=sdk.cluster.http)
 
 
 @check

@@ -92,6 +92,11 @@ fn data_from_release_d580d240_is_readable() {
     assert_data_is_readable("d580d240");
 }
 
+#[test]
+fn data_from_release_f04d70f5_is_readable() {
+    assert_data_is_readable("f04d70f5");
+}
+
 /// The archived data directory was created at a different path. This test therefore also checks
 /// that a directory made by `tenfour up` still works after it has been moved.
 fn assert_data_is_readable(release: &str) {

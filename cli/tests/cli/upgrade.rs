@@ -15,12 +15,13 @@ use crate::common::{
 };
 use crate::handles::assert_fallback_on_old_gateway;
 use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tenfour_client::native::{Client, ClientConfig, GetItem, PutItem};
-use tenfour_client::{Pattern, S3};
+use tenfour_client::{ClientError, Pattern, S3};
 use tenfour_daemon::connect::{connect, read_local_cluster_section};
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::{
@@ -31,12 +32,19 @@ use tenfour_types::{Level, NodeId, PlacementGroupId};
 
 /// The cluster feature level of release d270f17.
 const FIRST_RELEASE_LEVEL: Level = Level(2);
+/// The commit of the latest release, and its feature level.
+const PREVIOUS_RELEASE: &str = "f04d70f5";
+const PREVIOUS_RELEASE_LEVEL: Level = Level(5);
 /// Maximum time for a terminated process to restart and serve again.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the background load keeps retrying a failed request.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Size of each record that the background load appends.
+const RECORD_BYTES: u64 = 100;
+/// Quota of the cache bucket that the background load writes to.
+const CACHE_OBJECTS_MAX: usize = 8;
 
-/// Background load: writes and reads objects through all gateways until stopped.
+/// Background load: runs numbered steps through all gateways until stopped.
 struct BackgroundLoad {
     stop_flag: Arc<AtomicBool>,
     task: tokio::task::JoinHandle<u64>,
@@ -44,43 +52,36 @@ struct BackgroundLoad {
 }
 
 impl BackgroundLoad {
-    fn start(clients: Vec<S3>) -> Self {
+    /// `clients` has one element per gateway. A step that fails is repeated with the next one.
+    fn start<C, F>(clients: Vec<C>, step: impl Fn(C, u64) -> F + Send + 'static) -> Self
+    where
+        C: Clone + Send + 'static,
+        F: Future<Output = Result<(), ClientError>> + Send,
+    {
         let stop_flag = Arc::new(AtomicBool::new(false));
         let retry_count = Arc::new(AtomicU64::new(0));
         let task_stop_flag = Arc::clone(&stop_flag);
         let task_retry_count = Arc::clone(&retry_count);
         let task = tokio::spawn(async move {
-            let mut object_number = 0;
+            let mut step_number = 0;
             while !task_stop_flag.load(Ordering::Relaxed) {
-                object_number += 1;
-                let key = format!("object-{object_number}");
-                let body = Pattern::new(object_number, 1 + object_number * 7_001 % 400_000);
+                step_number += 1;
                 let started_at = Instant::now();
                 for attempt_index in 0.. {
-                    let client = &clients[(object_number as usize + attempt_index) % clients.len()];
-                    let put_and_verify = async {
-                        client
-                            .put(&key, body)
-                            .await
-                            .map_err(|error| format!("{error:#}"))?;
-                        client
-                            .get_compare(&key, &body)
-                            .await
-                            .map(drop)
-                            .map_err(|error| format!("{error:#}"))
-                    };
-                    let Err(error) = put_and_verify.await else {
+                    let client_index = (step_number as usize + attempt_index) % clients.len();
+                    let attempt = step(clients[client_index].clone(), step_number);
+                    let Err(error) = attempt.await else {
                         break;
                     };
                     assert!(
                         started_at.elapsed() < RETRY_TIMEOUT,
-                        "{key}, after {attempt_index} retries: {error}"
+                        "step {step_number}, after {attempt_index} retries: {error}"
                     );
                     task_retry_count.fetch_add(1, Ordering::Relaxed);
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
             }
-            object_number
+            step_number
         });
         Self {
             stop_flag,
@@ -89,7 +90,7 @@ impl BackgroundLoad {
         }
     }
 
-    /// Returns the number of objects that were written and read back, and the number of retries.
+    /// Returns the number of completed steps, and the number of retries.
     async fn stop_and_wait(self) -> (u64, u64) {
         self.stop_flag.store(true, Ordering::Relaxed);
         (
@@ -99,6 +100,49 @@ impl BackgroundLoad {
             self.retry_count.load(Ordering::Relaxed),
         )
     }
+}
+
+fn object_body(number: u64) -> Pattern {
+    Pattern::new(number, 1 + number * 7_001 % 400_000)
+}
+
+async fn put_and_read_object(client: S3, number: u64) -> Result<(), ClientError> {
+    let key = format!("object-{number}");
+    client.put(&key, object_body(number)).await?;
+    client.get_compare(&key, &object_body(number)).await?;
+    Ok(())
+}
+
+async fn assert_objects_are_intact(client: &S3, object_count: u64) {
+    for number in 1..=object_count {
+        client
+            .get_compare(&format!("object-{number}"), &object_body(number))
+            .await
+            .expect("an acknowledged object should be intact");
+    }
+}
+
+fn log_record(number: u64) -> String {
+    format!("{number:>width$}", width = RECORD_BYTES as usize)
+}
+
+/// Appends a record to the object `log`, and reads it back. The first record has the number 1.
+async fn append_and_read_record(client: &S3, number: u64) -> Result<(), ClientError> {
+    let record = bytes::Bytes::from(log_record(number));
+    let offset = (number - 1) * RECORD_BYTES;
+    let offset_text = offset.to_string();
+    let headers = [("x-amz-write-offset-bytes", offset_text.as_str())];
+    let append = client.ask("PUT", Some("log"), &[], &headers, record.clone());
+    // If the offset is wrong, an earlier attempt must have stored the record.
+    if let Err(error) = append.await
+        && !error.to_string().contains("InvalidWriteOffset")
+    {
+        return Err(error);
+    }
+    // The range ends one byte beyond the record, to detect a duplicate.
+    let range = (offset, offset + RECORD_BYTES);
+    assert_eq!(client.get_bytes("log", Some(range)).await?, record);
+    Ok(())
 }
 
 /// Restarts the processes and pins them to the feature level `pinned_level`. `None` removes the
@@ -192,6 +236,20 @@ async fn is_serving(metadata: &Metadata, process_name: &str, restarted_at: Insta
             .is_ok_and(|status| status.tolerated_failures() == Some(1)),
         _ => true,
     }
+}
+
+/// Runs `command_line` with `binary` against the cluster, as root. Returns its standard output.
+fn run_command(binary: &Path, cluster: &TestCluster, command_line: &str) -> String {
+    let output = Command::new(binary)
+        .args(command_line.split(' '))
+        .arg("--data")
+        .arg(&cluster.data_dir)
+        .env("AWS_ACCESS_KEY_ID", &cluster.credentials.access_key)
+        .env("AWS_SECRET_ACCESS_KEY", &cluster.credentials.secret_key)
+        .output()
+        .expect("failed to run the command");
+    assert!(output.status.success(), "{command_line}: {output:?}");
+    String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
 fn run_admin_level(cluster: &TestCluster, extra_args: &[&str]) -> (bool, String) {
@@ -380,10 +438,10 @@ fn clients_with_retries_see_no_errors_during_rolling_upgrade_and_rollback() {
         .await
         .expect("failed to connect to the metadata service");
         assert_eq!(metadata.level(), FIRST_RELEASE_LEVEL);
-        let load = BackgroundLoad::start(vec![
-            cluster.client(0, "upgraded"),
-            cluster.client(1, "upgraded"),
-        ]);
+        let load = BackgroundLoad::start(
+            vec![cluster.client(0, "upgraded"), cluster.client(1, "upgraded")],
+            put_and_read_object,
+        );
         let started_at = Instant::now();
         let restart_at_level = |process_names: Vec<String>, level| {
             let cluster = &cluster;
@@ -479,13 +537,7 @@ fn clients_with_retries_see_no_errors_during_rolling_upgrade_and_rollback() {
             .get_compare("before", &Pattern::new(7, 100))
             .await
             .expect("the new version should be readable after the split");
-        for object_number in 1..=object_count {
-            let body = Pattern::new(object_number, 1 + object_number * 7_001 % 400_000);
-            client
-                .get_compare(&format!("object-{object_number}"), &body)
-                .await
-                .expect("an object written during the upgrade should be intact");
-        }
+        assert_objects_are_intact(&client, object_count).await;
     });
     // Simulate a node that restarts with an old release, by pinning it to level 2. The cluster must
     // reject the node, and the node's log must say why.
@@ -558,7 +610,7 @@ async fn assert_batches_work(cluster: &TestCluster, rdma_address: &str, bucket: 
 
 /// The gateway of release be64bb09 has neither batches nor handles, so today's client falls back.
 #[test]
-#[ignore = "needs a second release: run `./check older-release older-gateway`"]
+#[ignore = "needs an older release: run `./check release-0.2 release-0.3 older-releases`"]
 fn client_falls_back_on_a_gateway_of_be64bb09() {
     let release_binary = find_installed_tool("released/be64bb09/tenfour").expect("not built");
     let test_dir = TestDirectory::new();
@@ -579,38 +631,133 @@ fn client_falls_back_on_a_gateway_of_be64bb09() {
     });
 }
 
-/// That release's SDK names handles and batches by suffixes of the bucket name, which today's SDK
-/// does not send to today's gateway. Its benchmark verifies all that it reads.
-#[test]
-fn sdk_of_d580d240_works_with_this_gateway() {
-    let Some(release_binary) = find_installed_tool("released/d580d240/tenfour") else {
-        return;
-    };
-    let test_dir = TestDirectory::new();
-    let rdma_address = format!("127.0.0.1:{}", first_free_port(1));
-    let cluster = TestCluster::start(&test_dir, 1, &["--nodes", "3", "--rdma", &rdma_address]);
+/// The benchmark of `release_binary` uses that release's SDK, and verifies all that it reads.
+fn assert_released_sdk_works(release_binary: &Path, cluster: &TestCluster) {
     let short_run = "bench rdma --fabric shm --sizes 4KiB --concurrency 2 --seconds 1 --rounds 1";
-    for workload in [["--batch", "8"], ["--open", "2MiB"]] {
-        let output = Command::new(&release_binary)
-            .args(short_run.split(' '))
-            .args(workload)
-            .arg("--data")
-            .arg(&cluster.data_dir)
-            .env("AWS_ACCESS_KEY_ID", &cluster.credentials.access_key)
-            .env("AWS_SECRET_ACCESS_KEY", &cluster.credentials.secret_key)
-            .output()
-            .expect("failed to run the released binary");
-        assert!(output.status.success(), "{workload:?}: {output:?}");
+    for workload in ["--batch 8", "--open 2MiB"] {
+        run_command(release_binary, cluster, &format!("{short_run} {workload}"));
     }
 }
 
-/// Upgrades all processes but one to this build, rolls them back to release d580d240, and then
-/// upgrades every process. Objects and settings written in each phase must stay usable.
+/// That release's SDK names handles and batches by suffixes of the bucket name, which today's SDK
+/// does not send to today's gateway.
 #[test]
-fn cluster_keeps_serving_during_upgrade_from_d580d240_and_rollback() {
-    let Some(release_binary) = find_installed_tool("released/d580d240/tenfour") else {
+#[ignore = "needs an older release: run `./check release-0.2 release-0.3 older-releases`"]
+fn sdk_of_d580d240_works_with_this_gateway() {
+    let release_binary = find_installed_tool("released/d580d240/tenfour").expect("not built");
+    let test_dir = TestDirectory::new();
+    let rdma_address = format!("127.0.0.1:{}", first_free_port(1));
+    let cluster = TestCluster::start(&test_dir, 1, &["--nodes", "3", "--rdma", &rdma_address]);
+    assert_released_sdk_works(&release_binary, &cluster);
+}
+
+/// Level 4 is that of release d580d240, which has batches but no appends.
+#[test]
+fn cluster_held_at_level_4_rejects_appends_until_it_is_raised() {
+    let test_dir = TestDirectory::new();
+    let rdma_address = format!("127.0.0.1:{}", first_free_port(1));
+    let up_args = ["--nodes", "1", "--rdma", &rdma_address, "--level"];
+    let cluster = TestCluster::start(&test_dir, 1, &[&up_args[..], &["4"]].concat());
+    block_on(async {
+        let client = cluster.client(0, "held");
+        client.create_bucket().await.unwrap();
+        put_and_read_object(client.clone(), 1).await.unwrap();
+        assert_batches_work(&cluster, &rdma_address, "held").await;
+        let error = append_and_read_record(&client, 1).await.unwrap_err();
+        assert!(error.to_string().contains("NotImplemented"), "{error}");
+    });
+    cluster.stop();
+
+    let newest_level = Level::NEWEST.to_string();
+    let cluster = TestCluster::start(&test_dir, 1, &[&up_args[..], &[&newest_level]].concat());
+    block_on(async {
+        let cluster_section = read_local_cluster_section(&cluster.data_dir).unwrap();
+        raise_level(&cluster, &connect(&cluster_section).await.unwrap()).await;
+        let client = cluster.client(0, "held");
+        retry_until_success(async || append_and_read_record(&client, 1).await).await;
+        assert_objects_are_intact(&client, 1).await;
+    });
+}
+
+/// Clients of one gateway, for a user who has a share.
+#[derive(Clone)]
+struct Tenant {
+    ordinary_bucket: S3,
+    cache_bucket: S3,
+}
+
+impl Tenant {
+    /// Creates the user and its buckets with `binary`. Returns clients for each gateway.
+    async fn create(binary: &Path, cluster: &TestCluster) -> Vec<Self> {
+        let access_key = "training-key";
+        let secret_key = "training-secret-key";
+        let run_admin =
+            |arguments: &str| run_command(binary, cluster, &format!("admin {arguments}"));
+        run_admin(&format!(
+            "user add training --access-key {access_key} --secret-key {secret_key}"
+        ));
+        let client = |endpoint: &str, bucket: &str| {
+            S3::new(endpoint, "us-east-1", bucket, access_key, secret_key).expect("a client")
+        };
+        for bucket in ["upgraded", "cached"] {
+            let client = client(&cluster.endpoints[0], bucket);
+            retry_until_success(async || client.create_bucket().await).await;
+        }
+        run_admin("cache set cached --expire-after 1h");
+        run_admin(&format!(
+            "quota set --bucket cached --objects {CACHE_OBJECTS_MAX}"
+        ));
+        run_admin("quota set --user training --weight 37 --requests-per-second 987");
+        let tenant = |endpoint: &String| Self {
+            ordinary_bucket: client(endpoint, "upgraded"),
+            cache_bucket: client(endpoint, "cached"),
+        };
+        cluster.endpoints.iter().map(tenant).collect()
+    }
+
+    async fn write_and_read(self, step_number: u64) -> Result<(), ClientError> {
+        append_and_read_record(&self.ordinary_bucket, step_number).await?;
+        put_and_read_object(self.ordinary_bucket, step_number).await?;
+        put_and_read_object(self.cache_bucket, step_number).await
+    }
+
+    /// Asserts that `binary` shows the settings that `create` made.
+    fn assert_settings_are_kept(binary: &Path, cluster: &TestCluster) {
+        let quotas = run_command(binary, cluster, "admin quota show");
+        assert!(
+            quotas.contains(" 37 ") && quotas.contains("987"),
+            "{quotas}"
+        );
+        let caches = run_command(binary, cluster, "admin cache list");
+        assert!(caches.contains("cached"), "{caches}");
+    }
+
+    async fn assert_data_is_intact(&self, step_count: u64) {
+        assert_objects_are_intact(&self.ordinary_bucket, step_count).await;
+        let log = self.ordinary_bucket.get_bytes("log", None).await;
+        let expected_log: String = (1..=step_count).map(log_record).collect();
+        assert_eq!(log.expect("failed to read the log"), expected_log);
+
+        let listing = self.cache_bucket.list("", None, None).await;
+        let cached_objects = listing.expect("failed to list the cache").objects;
+        // Each of the two metadata groups may keep one object beyond its share of the quota.
+        assert!(
+            (1..=CACHE_OBJECTS_MAX + 2).contains(&cached_objects.len()),
+            "{cached_objects:?}"
+        );
+    }
+}
+
+/// Upgrades all processes but one to this build, rolls them back to the previous release, and then
+/// upgrades every process. Meanwhile a user with a share writes objects, appends to a log and
+/// overfills a cache. Data and settings written in each phase must stay usable.
+#[test]
+fn cluster_keeps_serving_during_upgrade_from_previous_release_and_rollback() {
+    let release_path = format!("released/{PREVIOUS_RELEASE}/tenfour");
+    let Some(release_binary) = find_installed_tool(&release_path) else {
         return;
     };
+    let this_binary = Path::new(tenfour_binary());
     let test_dir = TestDirectory::new();
     // The launcher script selects each process's binary. It runs this build if `marker_dir` has a
     // file named after the process, and the released binary otherwise.
@@ -654,22 +801,15 @@ fn cluster_keeps_serving_during_upgrade_from_d580d240_and_rollback() {
     // rollback stays possible.
     let all_processes_but_last = &process_names[..process_names.len() - 1];
     block_on(async {
-        let client = cluster.client(0, "upgraded");
-        client
-            .create_bucket()
-            .await
-            .expect("failed to create the bucket");
         let metadata = connect(
             &read_local_cluster_section(&cluster.data_dir)
                 .expect("failed to read the cluster's configuration"),
         )
         .await
         .expect("failed to connect to the metadata service");
-        assert_eq!(metadata.level(), Level(4));
-        let load = BackgroundLoad::start(vec![
-            cluster.client(0, "upgraded"),
-            cluster.client(1, "upgraded"),
-        ]);
+        assert_eq!(metadata.level(), PREVIOUS_RELEASE_LEVEL);
+        let tenants = Tenant::create(&release_binary, &cluster).await;
+        let load = BackgroundLoad::start(tenants.clone(), Tenant::write_and_read);
         let switch_binary = async |process_name: &String, use_new_binary: bool| {
             let marker_path = marker_dir.join(process_name);
             if use_new_binary {
@@ -685,7 +825,7 @@ fn cluster_keeps_serving_during_upgrade_from_d580d240_and_rollback() {
             ))
             .expect("failed to read the path of the running binary");
             assert_eq!(
-                running_binary.ends_with("d580d240/tenfour"),
+                running_binary.ends_with(&release_path),
                 !use_new_binary,
                 "{process_name}"
             );
@@ -735,9 +875,11 @@ fn cluster_keeps_serving_during_upgrade_from_d580d240_and_rollback() {
         create_tagged_bucket("mixed").await;
         assert_tagged(&["before", "mixed"]).await;
         assert_batches_work(&cluster, &rdma_address, "mixed").await;
+        Tenant::assert_settings_are_kept(this_binary, &cluster);
         let (raise_succeeded, error_text) = run_admin_level(&cluster, &["--raise"]);
+        let expected_error = format!("feature level above {PREVIOUS_RELEASE_LEVEL}");
         assert!(
-            !raise_succeeded && error_text.contains("feature level above 4"),
+            !raise_succeeded && error_text.contains(&expected_error),
             "{error_text}"
         );
 
@@ -746,6 +888,7 @@ fn cluster_keeps_serving_during_upgrade_from_d580d240_and_rollback() {
         }
         create_tagged_bucket("back").await;
         assert_tagged(&["before", "mixed", "back"]).await;
+        Tenant::assert_settings_are_kept(&release_binary, &cluster);
 
         for process_name in &process_names {
             switch_binary(process_name, true).await;
@@ -753,16 +896,12 @@ fn cluster_keeps_serving_during_upgrade_from_d580d240_and_rollback() {
         raise_level(&cluster, &metadata).await;
         create_tagged_bucket("after").await;
         assert_tagged(&["before", "mixed", "back", "after"]).await;
-        let (object_count, _) = load.stop_and_wait().await;
-        assert!(object_count > 10);
-        for object_number in 1..=object_count {
-            let body = Pattern::new(object_number, 1 + object_number * 7_001 % 400_000);
-            client
-                .get_compare(&format!("object-{object_number}"), &body)
-                .await
-                .expect("an acknowledged object should be intact");
-        }
+        Tenant::assert_settings_are_kept(this_binary, &cluster);
+        let (step_count, _) = load.stop_and_wait().await;
+        assert!(step_count > 10);
+        tenants[1].assert_data_is_intact(step_count).await;
     });
+    assert_released_sdk_works(&release_binary, &cluster);
 }
 
 /// At feature level 3, a three-node cluster tolerates no node failure, because each node holds

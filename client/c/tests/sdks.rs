@@ -1,9 +1,9 @@
 //! Tests the freshly built libtenfour against a cluster. The test runs the examples of the C, C++
-//! and Go SDKs, and checks how those SDKs handle invalid arguments.
+//! and Go SDKs and those of earlier releases, and checks how the SDKs handle invalid arguments.
 //!
-//! The checks are in Python (`client/tests/check_sdks.py`). They need the library and the `tenfour`
-//! binary. Cargo puts the library next to this test's executable. `cargo test --workspace` also
-//! builds the binary, because the tests of the `cli` crate use it.
+//! The checks are in Python (`client/tests/check_sdks.py`). They need the library, the Python
+//! extension and the `tenfour` binary, all of which `cargo test --workspace` builds. Cargo puts the
+//! first two next to this test's executable.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::path::Path;
@@ -29,7 +29,9 @@ fn sdks_work_over_every_transport() {
         .arg("--tenfour")
         .arg(binary_path)
         .arg("--build")
-        .arg(&build_dir);
+        .arg(&build_dir)
+        .arg("--native")
+        .arg(build_dir.join("lib_native.so"));
     let output = command.output().unwrap();
     print!("{}", String::from_utf8_lossy(&output.stdout));
     eprint!("{}", String::from_utf8_lossy(&output.stderr));

@@ -9,3 +9,6 @@ mod example;
 #[rustfmt::skip]
 #[path = "d580d240/examples.rs"]
 mod examples;
+#[rustfmt::skip]
+#[path = "f04d70f5/api.rs"]
+mod level_5_api;
