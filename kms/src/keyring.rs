@@ -190,6 +190,21 @@ impl Keyring {
         }
     }
 
+    /// Returns the changes that add the keys and key versions that only `later_keyring` has. A
+    /// restore needs them for objects that were encrypted in place after the backup.
+    pub fn changes_to_adopt_keys(&self, later_keyring: &Self) -> DocumentChanges {
+        let merge = |later_key: &KeyringKey| {
+            let Some(mut key) = self.keys.get(&later_key.id).cloned() else {
+                return Some(later_key.to_document_change());
+            };
+            let mut new_versions = later_key.versions.clone();
+            new_versions.retain(|version| key.versions.iter().all(|own| own.id != version.id));
+            key.versions.extend_from_slice(&new_versions);
+            (!new_versions.is_empty()).then(|| key.to_document_change())
+        };
+        later_keyring.keys().filter_map(merge).collect()
+    }
+
     /// Returns the changes that create a key.
     pub fn changes_to_create_key(
         &self,

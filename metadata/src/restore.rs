@@ -16,6 +16,7 @@
 //! database. An old replica that comes back is therefore not accepted.
 
 mod compare;
+mod later;
 mod load;
 mod replica_dir;
 mod staging;
@@ -23,7 +24,9 @@ mod survivor;
 #[cfg(test)]
 mod tests;
 
-pub use compare::{ComparisonTotals, StripeMismatch};
+pub use crate::state::{LostData, LostId};
+pub use compare::{ComparisonTotals, ListShards, Mismatch};
+pub use later::{AdoptKeys, LaterBackups, Relocations};
 pub use load::OpenSnapshot;
 pub use survivor::{SurvivingReplica, query_running_replicas};
 
@@ -36,7 +39,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
-use tenfour_metadata_client::backup::{BackupChain, StoredShard, UsedIds};
+use tenfour_metadata_client::backup::{BackupChain, UsedIds};
 use tenfour_types::{ClusterId, HostPort, MetaGroupId};
 use thiserror::Error;
 
@@ -98,6 +101,8 @@ pub enum RestoreSource<'a> {
         chain: &'a BackupChain,
         /// Opens a group's snapshot within a backup.
         open_snapshot: &'a mut OpenSnapshot<'a>,
+        /// Where to look for versions that were rewritten after the backup.
+        later_backups: Option<LaterBackups<'a>>,
     },
     Replica(&'a SurvivingReplica),
 }
@@ -134,11 +139,9 @@ pub struct RestoreInput<'a, 's> {
     /// The ids of gateway leases, backups and disks that were in use when the cluster stopped. The
     /// restored cluster must not issue them again.
     pub used_ids: &'a UsedIds,
-    /// All shards on the data disks, ordered by stripe id. With `None`, the restored metadata is
-    /// not compared with the disks.
-    pub shards_on_disks: Option<&'a mut dyn Iterator<Item = StoredShard>>,
-    /// Called for each stripe whose restored metadata does not match the shards on the disks.
-    pub on_mismatch: &'a mut dyn FnMut(StripeMismatch),
+    /// With `None`, the restored metadata is not compared with the disks.
+    pub shards_on_disks: Option<&'a ListShards<'a>>,
+    pub on_mismatch: &'a mut dyn FnMut(Mismatch<'_>),
 }
 
 /// Fully built replicas that wait in their staging directories to be installed.
@@ -227,7 +230,7 @@ pub fn stage_restore(
         mut source,
         other_replica_addresses,
         used_ids,
-        shards_on_disks: shards,
+        shards_on_disks,
         on_mismatch,
     } = input;
     // Resolve the staging directories once, in case mounts change meanwhile.
@@ -260,7 +263,6 @@ pub fn stage_restore(
         .collect();
     let mut first_replica: Option<StagedReplica> = None;
     let mut comparison_totals = ComparisonTotals::default();
-    let mut shards_on_disks = shards;
     for (replica_id, replica_staging_dir) in locations.keys().zip(&staging_dirs) {
         let mut staged_replica =
             StagedReplica::create(replica_staging_dir, *replica_id, &members, &source)?;
@@ -269,8 +271,11 @@ pub fn stage_restore(
                 staged_replica.load_from_source(&mut source)?;
                 staged_replica.prepare_for_restart(&source, used_ids, locations, &members)?;
                 staged_replica.empty_cache_buckets()?;
-                comparison_totals =
-                    staged_replica.reconcile_with_disks(shards_on_disks.take(), on_mismatch)?;
+                comparison_totals = staged_replica.reconcile_with_disks(
+                    &mut source,
+                    shards_on_disks,
+                    on_mismatch,
+                )?;
             }
             Some(first_replica) => staged_replica.copy_from(first_replica)?,
         }

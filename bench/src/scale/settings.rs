@@ -455,6 +455,7 @@ fn restore_replica(
         source: RestoreSource::Backup {
             chain: &BackupChain::from(Backup::from(catalogue)),
             open_snapshot: &mut open_snapshot,
+            later_backups: None,
         },
         other_replica_addresses: &BTreeMap::new(),
         used_ids: &UsedIds::default(),

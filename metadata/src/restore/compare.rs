@@ -1,22 +1,27 @@
 //! Compares the restored stripe table with the shards on the data disks. Both are read in stripe id
-//! order and merged, so memory use is bounded.
+//! order and merged, so only the ids of unreadable stripes are kept in memory.
 //!
 //! If a shard is not where the restored metadata expects it, the row's overrides are corrected.
 //!
 //! Stripes that are on the disks but have no row are counted and reported, but never modified.
 
+use super::later::Relocations;
 use super::{RestoreError, backup_error};
 use crate::raft::GroupTables;
-use crate::state::{may_hold_stripes_of, replace_overrides, was_garbage_before_backup};
+use crate::state::{
+    LostData, find_lost_data, may_hold_stripes_of, replace_overrides, was_garbage_before_backup,
+};
 use crate::table::{Overlay, ScanControl, Space, TableError};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::iter::Peekable;
 use std::sync::Arc;
 use tenfour_metadata_client::api::Config;
 use tenfour_metadata_client::backup::StoredShard;
 use tenfour_placement::ClusterMap;
 use tenfour_types::limits::{DATA_SHARDS, SHARD_BYTES_MAX};
-use tenfour_types::{DiskId, MetaGroupId, PlacementOverride, StripeId, StripeRow, Wire};
+use tenfour_types::{
+    BucketName, DiskId, MetaGroupId, PlacementOverride, StripeId, StripeRow, Wire,
+};
 
 /// Number of stripe rows that are read and corrected at a time.
 const ROWS_PER_PAGE: usize = 1024;
@@ -26,8 +31,11 @@ const ROWS_PER_PAGE: usize = 1024;
 pub struct ComparisonTotals {
     /// Number of stripes in the table.
     pub stripe_count: u64,
-    /// Number of stripes that cannot be read from these disks.
+    /// Number of stripes that are needed, but cannot be read from these disks.
     pub unreadable_stripe_count: u64,
+    /// Number of versions and uploads with data in those stripes.
+    pub lost_count: u64,
+    pub relocations: Relocations,
     /// Number of shards found at a location other than the one recorded in the table.
     pub moved_shard_count: u64,
     /// Number of stripes that are on the disks but not in the table, because they were written
@@ -39,16 +47,19 @@ pub struct ComparisonTotals {
     pub config: Arc<Config>,
 }
 
-/// A stripe whose restored metadata does not match the shards on the disks.
-pub enum StripeMismatch {
-    /// The stripe is in the table, but too few of its shards were found.
+/// A difference between the restored metadata and the shards on the disks.
+pub enum Mismatch<'a> {
+    Lost(&'a BucketName, &'a LostData),
+    /// The stripe has data of something lost: too few of its shards were found.
     Unreadable(StripeId),
     /// The stripe is on the disks, but not in the table.
     NewerThanBackup(StripeId),
 }
 
-/// The shards of all disks, in stripe order.
-pub type ShardsOnDisks<'a> = Peekable<&'a mut dyn Iterator<Item = StoredShard>>;
+/// Starts a listing of the shards of all disks, in stripe order.
+pub type ListShards<'a> = dyn Fn() -> Box<dyn Iterator<Item = StoredShard> + 'a> + 'a;
+
+type ShardsOnDisks<'a> = Peekable<Box<dyn Iterator<Item = StoredShard> + 'a>>;
 
 /// Iterates over a metadata group's stripe rows, page by page.
 struct RowCursor<'a> {
@@ -90,17 +101,19 @@ impl RowCursor<'_> {
 }
 
 /// Compares the disks with the stripe tables, and corrects the rows' overrides. `tables_by_group`
-/// starts at metadata group 1, since group 0 has no stripes.
+/// starts at metadata group 1, since group 0 has no stripes. Returns the unreadable stripes, sorted.
 ///
 /// The rows of all groups are merged in one pass, because after a group split a stripe can have
 /// rows in several groups.
 pub(super) fn reconcile_with_disks(
     tables_by_group: &[GroupTables],
     map: &ClusterMap,
-    shards_on_disks: &mut ShardsOnDisks<'_>,
-    on_mismatch: &mut dyn FnMut(StripeMismatch),
+    list_shards: &ListShards<'_>,
+    on_mismatch: &mut dyn FnMut(Mismatch<'_>),
     totals: &mut ComparisonTotals,
-) -> Result<(), RestoreError> {
+) -> Result<Vec<StripeId>, RestoreError> {
+    let shards_on_disks = &mut list_shards().peekable();
+    let mut unreadable_stripes = Vec::new();
     let new_cursor = |(group, tables)| RowCursor {
         group,
         tables,
@@ -130,7 +143,7 @@ pub(super) fn reconcile_with_disks(
             totals,
         )?;
         let Some(stripe_id) = lowest_stripe_id else {
-            return Ok(());
+            return Ok(unreadable_stripes);
         };
         let mut shards = Vec::new();
         while let Some(shard) = shards_on_disks.next_if(|shard| shard.stripe == stripe_id) {
@@ -151,8 +164,7 @@ pub(super) fn reconcile_with_disks(
                 compute_corrected_overrides(map, &row, &shards, stripe_totals);
             stripe_totals.stripe_count += 1;
             if readable_shard_count < row.shape().data_shard_count() && !is_stripe_counted {
-                stripe_totals.unreadable_stripe_count += 1;
-                on_mismatch(StripeMismatch::Unreadable(stripe_id));
+                unreadable_stripes.push(stripe_id);
             }
             is_stripe_counted = true;
             if overrides != row.overrides {
@@ -160,6 +172,37 @@ pub(super) fn reconcile_with_disks(
             }
         }
     }
+}
+
+/// Reports the versions and uploads with data in `unreadable_stripes`, and then their stripes. The
+/// other stripes held only garbage.
+pub(super) fn report_losses(
+    tables_by_group: &[GroupTables],
+    unreadable_stripes: &[StripeId],
+    on_mismatch: &mut dyn FnMut(Mismatch<'_>),
+    totals: &mut ComparisonTotals,
+) -> Result<(), RestoreError> {
+    let buckets = totals.config.buckets.values();
+    let bucket_names: BTreeMap<_, _> = buckets.map(|bucket| (bucket.id, &bucket.name)).collect();
+    let mut needed_stripes = BTreeSet::new();
+    let mut report = |data: LostData, stripes: Vec<StripeId>| {
+        // An upload may outlive its bucket.
+        if let Some(bucket_name) = bucket_names.get(&data.bucket) {
+            totals.lost_count += 1;
+            needed_stripes.extend(stripes);
+            on_mismatch(Mismatch::Lost(bucket_name, &data));
+        }
+    };
+    for (group_id, tables) in (1..).zip(tables_by_group) {
+        tables
+            .read(|table| find_lost_data(table, unreadable_stripes, &mut report))
+            .map_err(|error| backup_error(group_id, error))?;
+    }
+    totals.unreadable_stripe_count = needed_stripes.len() as u64;
+    for stripe_id in needed_stripes {
+        on_mismatch(Mismatch::Unreadable(stripe_id));
+    }
+    Ok(())
 }
 
 /// Returns the row's corrected overrides and its number of readable shards. A shard that was not
@@ -217,7 +260,7 @@ fn report_newer_stripes(
     tables_by_group: &[GroupTables],
     end_stripe_id: Option<StripeId>,
     shards_on_disks: &mut ShardsOnDisks<'_>,
-    on_mismatch: &mut dyn FnMut(StripeMismatch),
+    on_mismatch: &mut dyn FnMut(Mismatch<'_>),
     totals: &mut ComparisonTotals,
 ) -> Result<(), RestoreError> {
     while let Some(first_shard) =
@@ -244,14 +287,15 @@ fn report_newer_stripes(
             });
             is_known_garbage &= is_garbage_result.map_err(|error| backup_error(group_id, error))?;
         }
-        if !is_known_garbage {
+        let freed_stripes = &totals.relocations.freed_stripes;
+        if !is_known_garbage && !freed_stripes.contains(&first_shard.stripe) {
             totals.newer_stripe_count += 1;
             // Without its row, the stripe's number of data shards is unknown. A readable stripe has
             // no more data shards than the number of shards found, so use that as an upper bound.
             let data_shards_max = u64::from(found_shard_mask.count_ones()).min(DATA_SHARDS as u64);
             totals.newer_stripe_bytes +=
                 data_shards_max * u64::from(first_shard.bytes.min(SHARD_BYTES_MAX as u32));
-            on_mismatch(StripeMismatch::NewerThanBackup(first_shard.stripe));
+            on_mismatch(Mismatch::NewerThanBackup(first_shard.stripe));
         }
     }
     Ok(())

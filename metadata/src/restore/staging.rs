@@ -10,17 +10,19 @@
 //! *unstarted*. It starts after the restart, once the parent has applied the split
 //! (`metadata/src/server/splits/follow.rs`).
 
+use super::later::{Relocations, Search};
 use super::survivor::copy_tables;
 use super::{
-    ComparisonTotals, ReplicaLocation, RestoreError, RestoreSource, StripeMismatch,
+    ComparisonTotals, ListShards, Mismatch, ReplicaLocation, RestoreError, RestoreSource,
     SurvivingReplica,
 };
 use super::{backup_error, compare, dir_error, load};
 use crate::raft::{GroupTables, last_applied_log_id, replace_membership};
 use crate::raft_types::{Replica, Vote};
 use crate::state::{
-    CachePurge, cluster_config, cluster_map, cluster_overview, load_last_fence_number,
-    pending_fences, prepare_restored_state, reset_series_after_restore, resume_fence_forwarding,
+    CachePurge, cluster_config, cluster_map, cluster_overview, find_lost_data,
+    load_last_fence_number, pending_fences, prepare_restored_state, reset_series_after_restore,
+    resume_fence_forwarding,
 };
 use crate::store::{LogDatabase, ReplicaIdentity};
 use crate::table::{Overlay, TableError, TableMut};
@@ -31,7 +33,7 @@ use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 use tenfour_metadata_client::api::backup::BackupInfo;
 use tenfour_metadata_client::api::index::Fence;
-use tenfour_metadata_client::backup::{Backup, StoredShard, UsedIds};
+use tenfour_metadata_client::backup::{Backup, UsedIds};
 use tenfour_types::MetaGroupId;
 
 pub(super) struct StagedReplica {
@@ -92,6 +94,7 @@ impl StagedReplica {
                 RestoreSource::Backup {
                     chain,
                     open_snapshot,
+                    ..
                 } => {
                     load::load_tables(MetaGroupId(group_id), tables, chain, &mut **open_snapshot)?;
                 }
@@ -265,35 +268,72 @@ impl StagedReplica {
         Ok(())
     }
 
-    /// Compares the stripe metadata with the shards found on the disks, and corrects the recorded
-    /// location of any shard that has moved. Skips the comparison if `shards_on_disks` is `None`.
+    /// Compares the stripe metadata with the shards found on the disks, corrects the recorded
+    /// location of whatever has moved, and reports what is lost. Skips that without `list_shards`.
     pub(super) fn reconcile_with_disks(
         &self,
-        shards_on_disks: Option<&mut dyn Iterator<Item = StoredShard>>,
-        on_mismatch: &mut dyn FnMut(StripeMismatch),
+        source: &mut RestoreSource<'_>,
+        list_shards: Option<&ListShards<'_>>,
+        on_mismatch: &mut dyn FnMut(Mismatch<'_>),
     ) -> Result<ComparisonTotals, RestoreError> {
         let mut totals = ComparisonTotals::default();
-        let Some((cluster_tables, object_group_tables)) = self.tables_by_group_id.split_first()
-        else {
+        let Some((cluster_tables, group_tables)) = self.tables_by_group_id.split_first() else {
             return Ok(totals);
         };
-        let current_map = cluster_tables
+        let load_config = || {
+            let config = cluster_tables.read(|table| cluster_config(table));
+            config.map_err(|error| backup_error(0, error))
+        };
+        totals.config = load_config()?;
+        let Some(list_shards) = list_shards else {
+            return Ok(totals);
+        };
+        let map = cluster_tables
             .read(|table| cluster_map(table))
             .map_err(|error| backup_error(0, error))?;
-        totals.config = cluster_tables
-            .read(|table| cluster_config(table))
-            .map_err(|error| backup_error(0, error))?;
-        let Some(shards_on_disks) = shards_on_disks else {
-            return Ok(totals);
-        };
-        let mut shards_on_disks = shards_on_disks.peekable();
-        compare::reconcile_with_disks(
-            object_group_tables,
-            &current_map,
-            &mut shards_on_disks,
+        if let RestoreSource::Backup {
+            chain,
+            open_snapshot,
+            later_backups: Some(later_backups),
+        } = source
+            && !later_backups.chains.is_empty()
+        {
+            let mut first_totals = ComparisonTotals::default();
+            let unreadable_stripes = compare::reconcile_with_disks(
+                group_tables,
+                &map,
+                list_shards,
+                &mut |_| {},
+                &mut first_totals,
+            )?;
+            let mut lost = Vec::new();
+            for (group_id, tables) in (1..).zip(group_tables) {
+                let mut add = |data, _| lost.push((tables, data));
+                tables
+                    .read(|table| find_lost_data(table, &unreadable_stripes, &mut add))
+                    .map_err(|error| backup_error(group_id, error))?;
+            }
+            let search = Search {
+                tables_by_group_id: &self.tables_by_group_id,
+                restored_backup: chain.newest_backup(),
+                later_backups,
+                open_snapshot: &mut **open_snapshot,
+                scratch_dir: &self.dir.join("later-backup"),
+                lost,
+                relocations: Relocations::default(),
+            };
+            totals.relocations = search.run()?;
+            totals.moved_shard_count = first_totals.moved_shard_count;
+            totals.config = load_config()?;
+        }
+        let unreadable_stripes = compare::reconcile_with_disks(
+            group_tables,
+            &map,
+            list_shards,
             on_mismatch,
             &mut totals,
         )?;
+        compare::report_losses(group_tables, &unreadable_stripes, on_mismatch, &mut totals)?;
         Ok(totals)
     }
 

@@ -236,7 +236,7 @@ fn restore_from_survivor(
         source: RestoreSource::Replica(&survivor),
         other_replica_addresses: &BTreeMap::new(),
         used_ids: &UsedIds::default(),
-        shards_on_disks: Some(&mut std::iter::empty()),
+        shards_on_disks: Some(&|| Box::new(std::iter::empty())),
         on_mismatch: &mut |_| {
             panic!("a stripe mismatch was reported, although the test writes no stripes")
         },

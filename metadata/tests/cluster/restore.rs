@@ -254,10 +254,11 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
                 source: RestoreSource::Backup {
                     chain: &BackupChain::from(Backup::from(catalogue)),
                     open_snapshot: &mut open_snapshot,
+                    later_backups: None,
                 },
                 other_replica_addresses: &BTreeMap::new(),
                 used_ids: &used_ids,
-                shards_on_disks: Some(&mut std::iter::empty()),
+                shards_on_disks: Some(&|| Box::new(std::iter::empty())),
                 on_mismatch: &mut |_| panic!("unexpected stripe mismatch: the test has no stripes"),
             };
             let (staged_restore, shard_comparison) =
@@ -492,6 +493,7 @@ async fn each_incremental_backup_is_restorable_despite_replica_restarts() {
                 source: RestoreSource::Backup {
                     chain: &chain,
                     open_snapshot: &mut open_snapshot,
+                    later_backups: None,
                 },
                 other_replica_addresses: &BTreeMap::new(),
                 used_ids: &UsedIds::default(),

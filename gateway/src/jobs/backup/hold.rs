@@ -35,6 +35,11 @@ pub(super) struct BackupHold {
 }
 
 impl BackupHold {
+    /// Whether the lease existed when it was last renewed.
+    pub(super) fn is_held(&self) -> bool {
+        self.lease_id.is_some()
+    }
+
     /// Renews the lease, and lets garbage collection free the data that was replaced before
     /// `newest_backup` was taken.
     pub(super) async fn advance_to_backup(

@@ -70,6 +70,7 @@ impl Gateway {
             handled_disk_full_rejections: 0,
             full_backup: FullBackupTask::default(),
             unusable_base_number: None,
+            backed_up_rewrite_count: 0,
         };
         self.spawn_job(JobKind::Backup, move |gateway| new_scheduler(gateway).run())
     }
@@ -88,6 +89,8 @@ struct SchedulerTask {
     /// Number of a backup that cannot serve as the base of an incremental backup, because no
     /// replica still has the changes made since that backup.
     unusable_base_number: Option<u64>,
+    /// The number of rewrites that this gateway had counted before its last incremental backup.
+    backed_up_rewrite_count: u64,
 }
 
 /// The progress of backups as this gateway has observed it, timed by its own clock.
@@ -165,9 +168,21 @@ impl SchedulerTask {
         let backups = &series_status.backup_series.backups;
         let newest_number = backups.newest().map(|backup| backup.number);
         let can_take_incremental = self.can_take_incremental(series_status);
-        if can_take_incremental && self.observed_backups.is_backup_due(backups, Instant::now()) {
+        // Without the hold, a rewrite frees the old stripes at once. Until the next backup, a restore
+        // would not find the new ones.
+        let counters = &self.gateway.state.counters;
+        let rewrite_count = counters.repacked_objects.load(Ordering::Relaxed)
+            + counters.merged_chunks.load(Ordering::Relaxed);
+        let is_urgent = rewrite_count != self.backed_up_rewrite_count
+            && !self.backup_hold.is_held()
+            && self
+                .observed_backups
+                .may_start_backup(backups, Instant::now());
+        if can_take_incremental
+            && (is_urgent || self.observed_backups.is_backup_due(backups, Instant::now()))
+        {
             match self.gateway.back_up_incremental(series_status).await {
-                Ok(Some(_)) => {}
+                Ok(Some(_)) => self.backed_up_rewrite_count = rewrite_count,
                 // The newest backup is not a usable base. A later poll starts a full backup, unless
                 // another gateway has taken a newer backup by then.
                 Ok(None) => self.unusable_base_number = newest_number,
@@ -395,9 +410,13 @@ impl ObservedBackups {
             && now - self.last_started_backup.1 < timeout
     }
 
+    fn may_start_backup(&self, backups: &BackupCatalog, now: Instant) -> bool {
+        !self.is_backup_in_progress(backups, now) && self.is_backoff_over(now)
+    }
+
     /// Whether the next backup is due.
     fn is_backup_due(&self, backups: &BackupCatalog, now: Instant) -> bool {
-        if self.is_backup_in_progress(backups, now) || !self.is_backoff_over(now) {
+        if !self.may_start_backup(backups, now) {
             return false;
         }
         let age_ms = backups

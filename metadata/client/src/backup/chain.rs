@@ -113,6 +113,11 @@ impl<'a> SmallestChains<'a> {
         Self { backups, links }
     }
 
+    pub fn has_chain_to(&self, backup_number: u64) -> bool {
+        let position = self.position_of(backup_number);
+        position.is_some_and(|position| matches!(self.links.get(position), Some(Some(_))))
+    }
+
     /// Returns the chain with the fewest bytes that ends at backup `backup_number`. If there is
     /// none, the error is the number of a required backup that is missing or incomplete.
     pub fn chain_to(&self, backup_number: u64) -> Result<BackupChain, u64> {

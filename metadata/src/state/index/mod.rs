@@ -47,6 +47,7 @@ mod insertion;
 mod lifecycle;
 mod list;
 mod list_versions;
+mod lost;
 mod merge;
 mod multipart;
 mod object;
@@ -56,6 +57,7 @@ mod pins;
 mod query;
 mod release;
 mod release_queue;
+mod relocation;
 mod repack;
 mod replication;
 mod replication_hooks;
@@ -72,7 +74,9 @@ mod usage;
 mod versions;
 
 pub use cache::{CachePurge, is_cache_trim_due};
+pub use lost::{LostData, LostId, find_lost_data};
 pub use query::query_object_group;
+pub use relocation::{Relocation, relocate_version};
 pub use restored::{replace_overrides, was_garbage_before_backup};
 pub use secondary_index::is_stripe_index_complete;
 #[cfg(any(test, feature = "fuzzing"))]

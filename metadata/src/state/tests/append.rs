@@ -4,17 +4,18 @@ use super::events::{new_version_with_notification, query_events};
 use super::splits::{find_key_names, split_off_child};
 use super::{
     BUCKET, GROUP, MIB, Replica, complete_upload_command, create_upload_command, delete_command,
-    etag, id, key, manifest, put_part_command, stripes_with_extents,
+    etag, id, key, manifest, put_command, put_part_command, repack_command, stripes_with_extents,
 };
-use crate::state::is_usage_consistent;
-use crate::state::keys::tag;
+use crate::state::keys::{self, tag};
+use crate::state::rows::VersionRow;
+use crate::state::{Relocation, find_lost_data, is_usage_consistent, relocate_version};
 use crate::table::{ScanControl, Space, Table as _};
 use tenfour_metadata_client::api::index::{
     Append, AppendRejection, Chunk, EventKind, Fence, IndexCommand, IndexQuery, IndexRejection,
     IndexReply, IndexResponse, MergedChunk, NewVersion, Precondition, QuotaShare, UnmergedObject,
     Usage,
 };
-use tenfour_types::{Body, CommandId, UploadId, Versioning};
+use tenfour_types::{Body, CommandId, Encryption, EncryptionKind, UploadId, VersionId, Versioning};
 
 const WRONG_OFFSET: IndexReply = Err(IndexRejection::Append(AppendRejection::WrongOffset));
 
@@ -251,4 +252,124 @@ fn chunks_follow_their_object_in_a_split() {
     child.append_with(key_name, 8, 4, |_| {}).unwrap();
     assert_eq!(child.object_version_and_size(key_name).unwrap().1, 12);
     assert_eq!(child.usage(), Some(Usage::of_object(12)));
+}
+
+impl Replica {
+    fn with_three_appends() -> Self {
+        let mut replica = Self::new();
+        replica.backfill_usage(u32::MAX);
+        for offset in [0, 10, 20] {
+            replica.append(offset, 10).unwrap();
+        }
+        replica
+    }
+
+    fn grow_and_merge(&mut self) -> CommandId {
+        self.append(30, 10).unwrap();
+        let (version, size) = self.object_version_and_size("log").unwrap();
+        self.merge(version, 0, size).unwrap();
+        version
+    }
+
+    fn relocate_log(&mut self, later: &Self) -> Option<Relocation> {
+        let id = VersionId::default();
+        relocate_version(&mut self.table, &later.table, (BUCKET, &key("log")), id).unwrap()
+    }
+
+    fn change_log_row(&mut self, change: impl FnOnce(&mut VersionRow)) {
+        let row_key = keys::object(BUCKET, "log");
+        let mut row = VersionRow::get(&self.table, &row_key).unwrap().unwrap();
+        change(&mut row);
+        row.put(&mut self.table, row_key).unwrap();
+    }
+}
+
+fn mark_encrypted(row: &mut VersionRow) {
+    row.attributes.encryption = Some(Box::new(Encryption {
+        kind: EncryptionKind::S3,
+        data_key: vec![1],
+        key_id: "default".to_owned(),
+        context: None,
+        bucket_key: false,
+    }));
+}
+
+#[test]
+fn restored_log_uses_the_start_of_its_merged_copy() {
+    let mut restored = Replica::with_three_appends();
+    let mut later = Replica::with_three_appends();
+    assert_eq!(restored.relocate_log(&later), None);
+    let version = later.grow_and_merge();
+    later.drain_release_queue();
+    let relocation = restored.relocate_log(&later).unwrap();
+    assert_eq!(relocation.freed_stripes.len(), 3);
+    assert_eq!(restored.object_version_and_size("log"), Some((version, 30)));
+    let merged_stripe = later.live_bytes_per_stripe()[0].0;
+    assert_eq!(restored.live_bytes_per_stripe(), [(merged_stripe, 30)]);
+
+    restored.applied_index = later.applied_index;
+    restored.append(30, 5).unwrap();
+    assert_eq!(restored.object_version_and_size("log"), Some((version, 35)));
+    restored.run_next(|_| delete_command("log")).unwrap();
+    restored.assert_everything_is_freed();
+}
+
+#[test]
+fn restored_encrypted_log_keeps_the_appends_that_were_merged_with_it() {
+    let mut restored = Replica::with_three_appends();
+    let mut later = Replica::with_three_appends();
+    let version = later.grow_and_merge();
+    restored.change_log_row(mark_encrypted);
+    later.change_log_row(mark_encrypted);
+    assert!(restored.relocate_log(&later).unwrap().has_grown);
+    assert_eq!(restored.object_version_and_size("log"), Some((version, 40)));
+    assert_eq!(restored.usage(), Some(Usage::of_object(40)));
+}
+
+#[test]
+fn restored_object_follows_rewrites_but_no_overwrite() {
+    let put = |replica: &mut Replica| {
+        let build_command = |id| put_command(id, "log", 100, etag(1), Precondition::None);
+        replica.run_next(build_command).unwrap();
+    };
+    let [mut restored, mut later] = [Replica::new(), Replica::new()];
+    put(&mut restored);
+    put(&mut later);
+    let command = repack_command(&later, id(1, 50), "log");
+    later.run_command(id(1, 50), command).unwrap();
+    later.drain_release_queue();
+    assert!(!restored.relocate_log(&later).unwrap().is_newly_encrypted);
+    assert_eq!(
+        restored.live_bytes_per_stripe(),
+        later.live_bytes_per_stripe()
+    );
+
+    put(&mut later);
+    later.change_log_row(mark_encrypted);
+    assert_eq!(restored.relocate_log(&later), None);
+    // With the old date, the row looks as encryption in place leaves it.
+    let mut modified_ms = 0;
+    restored.change_log_row(|row| modified_ms = row.manifest.modified_ms);
+    later.change_log_row(|row| row.manifest.modified_ms = modified_ms);
+    assert!(restored.relocate_log(&later).unwrap().is_newly_encrypted);
+    assert_eq!(
+        restored.object_version_and_size("log"),
+        later.object_version_and_size("log")
+    );
+}
+
+#[test]
+fn stripes_that_only_await_their_release_are_no_loss() {
+    let mut replica = Replica::with_three_appends();
+    replica.grow_and_merge();
+    let live_bytes = replica.live_bytes_per_stripe().into_iter();
+    let stripes: Vec<_> = live_bytes.map(|(stripe, _)| stripe).collect();
+    let find = |unreadable_stripes| {
+        let mut lost = Vec::new();
+        let mut add = |data: crate::state::LostData, stripes| lost.push((data.key, stripes));
+        find_lost_data(&replica.table, unreadable_stripes, &mut add).unwrap();
+        lost
+    };
+    assert!(find(&stripes[..4]).is_empty());
+    assert_eq!(find(&stripes[..]), [("log".to_owned(), vec![stripes[4]])]);
 }

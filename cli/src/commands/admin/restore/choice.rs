@@ -7,11 +7,17 @@
 use crate::commands::session::Session;
 use anyhow::{Result, anyhow, bail};
 use serde_json::json;
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::time::SystemTime;
 use tenfour_metadata_client::backup::{Backup, BackupChain, SmallestChains};
 use tenfour_node::offline_recovery::FoundBackup;
 use tenfour_ops::dates::{iso_date, parse_iso_date};
 use tenfour_report::units::{ByteSize, Period, format_age_since};
+
+/// A search for rewritten objects falls back to older backups of a series if the newest turns out
+/// to be damaged, but tries no more than this many.
+const LATER_BACKUPS_PER_SERIES_MAX: usize = 3;
 
 /// Restricts which backups may be selected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -118,18 +124,6 @@ pub(super) fn choose_backup(
         .max_by_key(|backup| backup.catalogue.number);
     // A series is a set of backups that may build on each other. `series_id` is 0 for a backup that
     // belongs to no series.
-    //
-    // Within a series, a full backup can have a higher number than an incremental backup that was
-    // taken later. So order the backups of a series by their applied Raft log indexes, not by their
-    // numbers.
-    let recency_key = |backup: &Backup| {
-        let applied_indexes = backup
-            .catalogue
-            .snapshots
-            .iter()
-            .map(|snapshot| u128::from(snapshot.applied_index));
-        (applied_indexes.sum::<u128>(), backup.catalogue.number)
-    };
     let is_same_series = |backup: &Backup, other: &Backup| {
         backup.series_id == other.series_id && backup.series_id != 0
     };
@@ -221,6 +215,42 @@ pub(super) fn choose_backup(
     chains.chain_to(newest_number).map_err(|missing_number| {
         anyhow!("the selected backup depends on backup {missing_number}, which is missing")
     })
+}
+
+/// Orders the backups of one series. A full backup can have a higher number than an incremental
+/// backup that was taken later, so this compares the applied Raft log indexes first.
+fn recency_key(backup: &Backup) -> (u128, u64) {
+    let snapshots = backup.catalogue.snapshots.iter();
+    let applied_indexes = snapshots.map(|snapshot| u128::from(snapshot.applied_index));
+    (applied_indexes.sum(), backup.catalogue.number)
+}
+
+/// Returns the chains of each series' newest restorable backups that follow `restored_backup`,
+/// newest first.
+pub(super) fn later_chains(backups: &[FoundBackup], restored_backup: &Backup) -> Vec<BackupChain> {
+    let chains = SmallestChains::new(complete_backups(backups));
+    let mut backups_by_series: BTreeMap<u128, Vec<&Backup>> = BTreeMap::new();
+    for backup in complete_backups(backups) {
+        let is_later = if backup.series_id == restored_backup.series_id {
+            recency_key(backup) > recency_key(restored_backup)
+        } else {
+            backup.catalogue.number > restored_backup.catalogue.number
+        };
+        if is_later && chains.has_chain_to(backup.catalogue.number) {
+            let series = backups_by_series.entry(backup.series_id).or_default();
+            series.push(backup);
+        }
+    }
+    let mut all_series: Vec<Vec<&Backup>> = backups_by_series.into_values().collect();
+    for series in &mut all_series {
+        series.sort_by_key(|backup| Reverse(recency_key(backup)));
+        series.truncate(LATER_BACKUPS_PER_SERIES_MAX);
+    }
+    all_series.sort_by_key(|series| Reverse(series.first().map(|backup| backup.catalogue.number)));
+    let later_backups = all_series.into_iter().flatten();
+    later_backups
+        .filter_map(|backup| chains.chain_to(backup.catalogue.number).ok())
+        .collect()
 }
 
 #[cfg(test)]
@@ -362,6 +392,16 @@ mod tests {
                 .to_string()
                 .contains("before 1970-01-01")
         );
+        let later_numbers = |position: usize| {
+            let chains = later_chains(&backups, backups[position].backup.as_ref().unwrap());
+            Vec::from_iter(
+                chains
+                    .iter()
+                    .map(|chain| chain.newest_backup().catalogue.number),
+            )
+        };
+        assert_eq!(later_numbers(4), [5, 6, 4]);
+        assert!(later_numbers(1).is_empty());
         backups[2].backup = Err(IncompleteBackup::MissingChunks { chunks: 1 });
         assert_eq!(
             choose_chain(&backups, Some(54)).unwrap(),

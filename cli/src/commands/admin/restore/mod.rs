@@ -16,7 +16,8 @@ mod report;
 use crate::commands::session::{Session, noteln, outln};
 use anyhow::{Context, Result, anyhow, bail};
 use choice::{
-    BackupFilter, choose_backup, complete_backups, parse_timestamp_or_age_ms, print_backups,
+    BackupFilter, choose_backup, complete_backups, later_chains, parse_timestamp_or_age_ms,
+    print_backups,
 };
 use live_replicas::RestoreSourceKind;
 use report::{MismatchLog, print_comparison, print_key_status};
@@ -25,11 +26,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tenfour_daemon::config::{ClusterSection, default_config_path};
 use tenfour_daemon::local::stopped::StoppedCluster;
+use tenfour_kms::keyring::Keyring;
 use tenfour_kms::master::MasterKeys;
 use tenfour_metadata::restore::{
-    ComparisonTotals, ReplicaLocation, RestoreError, RestoreInput, RestoreSource, StagedRestore,
-    SurvivingReplica, find_interrupted_restore, is_uninitialised, is_vacant, stage_restore,
+    ComparisonTotals, LaterBackups, ListShards, ReplicaLocation, RestoreError, RestoreInput,
+    RestoreSource, StagedRestore, SurvivingReplica, find_interrupted_restore, is_uninitialised,
+    is_vacant, stage_restore,
 };
+use tenfour_metadata_client::api::Config;
 use tenfour_metadata_client::backup::{GroupSnapshot, StoredShard};
 use tenfour_node::offline_recovery::{NodeAddress, RecoveryDisks};
 use tenfour_report::units::{ByteSize, format_age_since};
@@ -119,8 +123,7 @@ struct RestoreJob {
     /// groups later.
     joining_replicas: BTreeMap<u64, HostPort>,
     disk_source: DiskSource,
-    /// File that lists the stripes for which the restored metadata does not match the shards on the
-    /// disks.
+    /// File that lists what is lost, and what is newer than the restored metadata.
     mismatch_log_path: PathBuf,
     /// The master keys of this machine's gateways. They are used only to report whether they can
     /// decrypt the restored encryption keys.
@@ -196,9 +199,14 @@ impl RestoreJob {
             &mut |backup_number, group_snapshot| {
                 Ok(disks.snapshot_reader(backup_number, group_snapshot))
             };
+        let later_chains = later_chains(&backups, backup_chain.newest_backup());
         let restore_source = RestoreSource::Backup {
             chain: &backup_chain,
             open_snapshot,
+            later_backups: Some(LaterBackups {
+                chains: &later_chains,
+                adopt_keys: &adopt_keys,
+            }),
         };
         let staging_result = self
             .stage_replicas(restore_source, &self.joining_replicas, Some(&disks))
@@ -209,7 +217,7 @@ impl RestoreJob {
                 ),
                 _ => error,
             });
-        let (staged_restore, disk_comparison, mismatch_log_path) = staging_result?;
+        let (staged_restore, disk_comparison, mismatch_log) = staging_result?;
         self.install_replicas(staged_restore, arguments.replace)?;
         outln!(
             self.session,
@@ -223,12 +231,7 @@ impl RestoreJob {
                     .sum()
             ),
         );
-        print_comparison(
-            &self.session,
-            &disk_comparison,
-            "the backup",
-            &mismatch_log_path,
-        );
+        print_comparison(&self.session, &disk_comparison, "the backup", &mismatch_log);
         print_key_status(&self.session, &disk_comparison, self.master_keys.as_ref());
         self.session.print(&self.next_steps);
         Ok(())
@@ -282,7 +285,7 @@ impl RestoreJob {
             );
         }
         let restore_source = RestoreSource::Replica(&survivor);
-        let (staged_restore, disk_comparison, mismatch_log_path) =
+        let (staged_restore, disk_comparison, mismatch_log) =
             self.stage_replicas(restore_source, &replicas_to_rejoin, disks.as_ref())?;
         drop(survivor);
         self.install_replicas(staged_restore, true)?;
@@ -299,12 +302,7 @@ impl RestoreJob {
             );
         }
         if disks.is_some() {
-            print_comparison(
-                &self.session,
-                &disk_comparison,
-                "this state",
-                &mismatch_log_path,
-            );
+            print_comparison(&self.session, &disk_comparison, "this state", &mismatch_log);
         }
         print_key_status(&self.session, &disk_comparison, self.master_keys.as_ref());
         self.session.print(&self.next_steps);
@@ -348,29 +346,28 @@ impl RestoreJob {
     /// Builds the replicas' stores in staging directories. `install_replicas` later moves them into
     /// place. Also compares the restored metadata with the shards on the disks.
     ///
-    /// Returns the staged replicas, the totals of the comparison, and the path of the file that
-    /// lists the mismatches.
+    /// Returns the staged replicas, the totals of the comparison, and the list of mismatches.
     fn stage_replicas(
         &self,
         restore_source: RestoreSource<'_>,
         replicas_to_rejoin: &BTreeMap<u64, HostPort>,
         disks: Option<&Arc<RecoveryDisks>>,
-    ) -> Result<(StagedRestore, ComparisonTotals, PathBuf)> {
+    ) -> Result<(StagedRestore, ComparisonTotals, MismatchLog)> {
         let used_ids = disks.map(|disks| disks.scan_used_ids()).unwrap_or_default();
         let mut mismatch_log = MismatchLog::create(&self.mismatch_log_path)?;
-        let mut shards = disks.map(|disks| disks.shards());
+        let list_shards = disks
+            .map(|disks| move || Box::new(disks.shards()) as Box<dyn Iterator<Item = StoredShard>>);
         let restore_input = RestoreInput {
             source: restore_source,
             other_replica_addresses: replicas_to_rejoin,
             used_ids: &used_ids,
-            shards_on_disks: shards
-                .as_mut()
-                .map(|shards| shards as &mut dyn Iterator<Item = StoredShard>),
+            shards_on_disks: list_shards.as_ref().map(|list| list as &ListShards<'_>),
             on_mismatch: &mut |mismatch| mismatch_log.append(&mismatch),
         };
         let (staged_restore, disk_comparison) =
             stage_restore(&self.replicas_to_build, restore_input)?;
-        Ok((staged_restore, disk_comparison, mismatch_log.finish()?))
+        mismatch_log.finish(&disk_comparison)?;
+        Ok((staged_restore, disk_comparison, mismatch_log))
     }
 
     fn open_disks(&self) -> Result<Option<Arc<RecoveryDisks>>> {
@@ -464,6 +461,10 @@ impl RestoreJob {
         }
         Ok(staged_restore.install()?)
     }
+}
+
+fn adopt_keys(restored: &Config, later: &Config) -> Vec<(String, Option<String>)> {
+    Keyring::from_config(restored).changes_to_adopt_keys(&Keyring::from_config(later))
 }
 
 fn metadata_exists_error(dir: &Path) -> anyhow::Error {

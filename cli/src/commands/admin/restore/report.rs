@@ -1,20 +1,24 @@
-//! Reports the result of a metadata restore. Prints a summary, and writes a file that lists each
-//! stripe whose shards on the disks do not match the restored metadata.
+//! Reports the result of a metadata restore. Prints a summary, and writes a file that lists what is
+//! lost, and what is newer than the restored metadata.
 
 use crate::commands::session::{Session, outln};
 use anyhow::{Context, Result};
+use serde_json::json;
 use std::fs::File;
 use std::io::{BufWriter, Write};
 use std::path::{Path, PathBuf};
 use tenfour_daemon::report::keys;
 use tenfour_kms::master::MasterKeys;
-use tenfour_metadata::restore::{ComparisonTotals, StripeMismatch};
+use tenfour_metadata::restore::{ComparisonTotals, LostData, LostId, Mismatch};
 use tenfour_report::units::ByteSize;
 
-/// The file that lists mismatched stripes.
+const PRINTED_LOSSES_MAX: usize = 20;
+
+/// The file that lists the mismatches.
 pub(super) struct MismatchLog {
     path: PathBuf,
     writer: BufWriter<File>,
+    first_losses: Vec<String>,
 }
 
 impl MismatchLog {
@@ -30,6 +34,7 @@ impl MismatchLog {
                     return Ok(Self {
                         path,
                         writer: BufWriter::new(file),
+                        first_losses: Vec::new(),
                     });
                 }
                 Err(error) => last_error = Some(error),
@@ -42,23 +47,44 @@ impl MismatchLog {
 
     /// Appends a line for `mismatch`. A write error does not stop the restore. If the error
     /// persists, `finish` reports it.
-    pub(super) fn append(&mut self, mismatch: &StripeMismatch) {
+    pub(super) fn append(&mut self, mismatch: &Mismatch<'_>) {
         let _ = match mismatch {
-            StripeMismatch::Unreadable(stripe_id) => {
-                writeln!(self.writer, "unreadable {stripe_id}")
+            Mismatch::Lost(bucket_name, data) => {
+                let line = format!("lost {}", describe(bucket_name.as_str(), data));
+                let result = writeln!(self.writer, "{line}");
+                if self.first_losses.len() < PRINTED_LOSSES_MAX {
+                    self.first_losses.push(line);
+                }
+                result
             }
-            StripeMismatch::NewerThanBackup(stripe_id) => {
-                writeln!(self.writer, "newer {stripe_id}")
-            }
+            Mismatch::Unreadable(stripe_id) => writeln!(self.writer, "unreadable {stripe_id}"),
+            Mismatch::NewerThanBackup(stripe_id) => writeln!(self.writer, "newer {stripe_id}"),
         };
     }
 
-    /// Flushes the file and returns its path.
-    pub(super) fn finish(mut self) -> Result<PathBuf> {
+    /// Adds the versions that have grown, and flushes the file.
+    pub(super) fn finish(&mut self, comparison: &ComparisonTotals) -> Result<()> {
+        for data in &comparison.relocations.grown_versions {
+            if let Some(bucket) = comparison.config.bucket_by_id(data.bucket) {
+                let _ = writeln!(
+                    self.writer,
+                    "longer {}",
+                    describe(bucket.name.as_str(), data)
+                );
+            }
+        }
         self.writer
             .flush()
-            .context("failed to write the list of mismatched stripes")?;
-        Ok(self.path)
+            .with_context(|| format!("failed to write {}", self.path.display()))
+    }
+}
+
+/// A key may contain any character, so it is written as a JSON string.
+fn describe(bucket_name: &str, data: &LostData) -> String {
+    let key = json!(data.key);
+    match data.id {
+        LostId::Version(id) => format!("{bucket_name} {key} version {id}"),
+        LostId::Upload(id) => format!("{bucket_name} {key} upload {id}"),
     }
 }
 
@@ -68,11 +94,13 @@ pub(super) fn print_comparison(
     session: &Session,
     comparison: &ComparisonTotals,
     source_name: &str,
-    mismatch_log_path: &Path,
+    mismatch_log: &MismatchLog,
 ) {
     let ComparisonTotals {
         stripe_count,
         unreadable_stripe_count: unreadable_count,
+        lost_count,
+        relocations,
         moved_shard_count,
         newer_stripe_count: newer_count,
         newer_stripe_bytes,
@@ -83,6 +111,44 @@ pub(super) fn print_comparison(
         "the metadata references {stripe_count} stripes; {unreadable_count} of them cannot be read from \
          these disks"
     );
+    if *lost_count > 0 {
+        outln!(
+            session,
+            "{lost_count} object versions or unfinished uploads are LOST, in whole or in part:"
+        );
+        for line in &mismatch_log.first_losses {
+            outln!(session, "  {line}");
+        }
+        if *lost_count > PRINTED_LOSSES_MAX as u64 {
+            outln!(
+                session,
+                "  and {} more",
+                lost_count - PRINTED_LOSSES_MAX as u64
+            );
+        }
+    }
+    for (number, reason) in &relocations.failures {
+        outln!(
+            session,
+            "failed to search backup {number} for objects that were rewritten since {source_name}: {reason}"
+        );
+    }
+    if relocations.version_count > 0 {
+        outln!(
+            session,
+            "{} object versions had been rewritten since {source_name}; their data was found through a \
+             later backup",
+            relocations.version_count
+        );
+    }
+    let grown_count = relocations.grown_versions.len() as u64;
+    if grown_count > 0 {
+        outln!(
+            session,
+            "{grown_count} of them are encrypted logs that are longer than in {source_name}: they keep \
+             their later appends"
+        );
+    }
     if *moved_shard_count > 0 {
         outln!(
             session,
@@ -99,11 +165,11 @@ pub(super) fn print_comparison(
             ByteSize(*newer_stripe_bytes)
         );
     }
-    if unreadable_count + newer_count > 0 {
+    if lost_count + grown_count + newer_count > 0 {
         outln!(
             session,
-            "the ids of the affected stripes are in {}",
-            mismatch_log_path.display()
+            "the affected objects and stripes are listed in {}",
+            mismatch_log.path.display()
         );
     }
 }
