@@ -428,7 +428,10 @@ fn non_backup_shards(source: &dyn RecoverySource) -> impl Iterator<Item = Stored
 }
 
 /// Concatenates the data shards, reconstructing any that are missing.
-fn decode_stripe_data(shards: &[Option<Vec<u8>>; TOTAL_SHARDS], shape: Shape) -> Option<Vec<u8>> {
+pub(crate) fn decode_stripe_data(
+    shards: &[Option<Vec<u8>>; TOTAL_SHARDS],
+    shape: Shape,
+) -> Option<Vec<u8>> {
     let shard_bytes = shards.iter().flatten().map(Vec::len).max()?;
     if shards
         .iter()

@@ -2,38 +2,112 @@
 
 use crate::units::{ByteSize, format_age_since};
 use serde_json::{Value, json};
-use tenfour_metadata_client::Metadata;
-use tenfour_metadata_client::api::BackupCatalog;
-use tenfour_metadata_client::api::queries;
+use tenfour_metadata_client::api::backup::BackupAudit;
+use tenfour_metadata_client::api::{BackupCatalog, BackupSeries, queries};
+use tenfour_metadata_client::{Metadata, MetadataError};
 
-/// Returns the catalog of the cluster's metadata backups, or an empty catalog if the query fails.
-/// The query is expected to fail during an upgrade from a release that did not support backups.
-pub async fn fetch_catalog_or_empty(metadata: &Metadata) -> BackupCatalog {
-    metadata
-        .cluster_query(queries::Backups)
-        .await
-        .unwrap_or_default()
+/// The retained backups, divided into those that can be restored and those that cannot.
+#[derive(Clone, Debug, Default)]
+pub struct KeptBackups {
+    pub restorable: BackupCatalog,
+    pub unrestorable_count: usize,
+    pub audit: BackupAudit,
 }
 
-/// Formats the backup line of `tenfour status`.
-pub fn to_text(catalog: &BackupCatalog) -> String {
-    match catalog.newest() {
-        None => "metadata backup: NONE yet".to_owned(),
-        Some(newest_backup) => {
-            let total_bytes = catalog.retained.iter().map(|backup| backup.bytes).sum();
-            let age = format_age_since(newest_backup.taken_ms);
-            let retained_count = catalog.retained.len();
-            format!(
-                "metadata backup: {age} ago; {retained_count} kept, {}",
-                ByteSize(total_bytes)
-            )
+impl From<BackupSeries> for KeptBackups {
+    fn from(series: BackupSeries) -> Self {
+        let restorable = series.restorable();
+        Self {
+            unrestorable_count: series.backups.retained.len() - restorable.retained.len(),
+            restorable,
+            audit: series.audit,
         }
     }
 }
 
-/// Returns the newest backup as JSON, or null if there is none.
-pub fn as_json(catalog: &BackupCatalog) -> Value {
-    json!(catalog.newest().map(|newest| json!({
-        "number": newest.number, "taken_ms": newest.taken_ms, "bytes": newest.bytes, "kept": catalog.retained.len(),
-    })))
+impl KeptBackups {
+    pub async fn fetch(metadata: &Metadata) -> Result<Self, MetadataError> {
+        match metadata.cluster_query(queries::BackupSeries).await {
+            Err(MetadataError::FeatureLevelTooLow { .. }) => Ok(Self {
+                restorable: metadata.cluster_query(queries::Backups).await?,
+                ..Self::default()
+            }),
+            result => result.map(Self::from),
+        }
+    }
+
+    /// Returns no backups if the query fails, as it does during an upgrade from a release without
+    /// backups.
+    pub async fn fetch_or_empty(metadata: &Metadata) -> Self {
+        Self::fetch(metadata).await.unwrap_or_default()
+    }
+
+    /// Formats the backup line of `tenfour status`.
+    pub fn to_text(&self) -> String {
+        let retained = &self.restorable.retained;
+        let mut parts = vec![match self.restorable.newest() {
+            Some(newest_backup) => format!(
+                "metadata backup: {} ago; {} kept, {}",
+                format_age_since(newest_backup.taken_ms),
+                retained.len(),
+                ByteSize(retained.iter().map(|backup| backup.bytes).sum())
+            ),
+            None if self.unrestorable_count > 0 => "metadata backup: NONE".to_owned(),
+            None => "metadata backup: NONE yet".to_owned(),
+        }];
+        if self.audit.degraded_count > 0 {
+            parts.push(format!("{} with missing shards", self.audit.degraded_count));
+        }
+        if self.unrestorable_count > 0 {
+            let condition = match self.audit.unreachable_disks.len() {
+                0 => String::new(),
+                disk_count => format!(" while {disk_count} disks are unreachable"),
+            };
+            parts.push(format!(
+                "{} CANNOT BE RESTORED{condition}",
+                self.unrestorable_count
+            ));
+        }
+        parts.join("; ")
+    }
+
+    /// Returns the newest restorable backup as JSON, or null if there is none.
+    pub fn as_json(&self) -> Value {
+        json!(self.restorable.newest().map(|newest| json!({
+            "number": newest.number, "taken_ms": newest.taken_ms, "bytes": newest.bytes, "kept": self.restorable.retained.len(),
+            "unrestorable": self.unrestorable_count, "degraded": self.audit.degraded_count, "nodes_that_may_be_lost": self.audit.node_tolerance,
+        })))
+    }
+}
+
+/// Returns the restorable backups, or an empty catalog if the query fails.
+pub async fn fetch_catalog_or_empty(metadata: &Metadata) -> BackupCatalog {
+    KeptBackups::fetch_or_empty(metadata).await.restorable
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tenfour_metadata_client::api::BackupInfo;
+
+    #[test]
+    fn unrestorable_backups_do_not_count_as_kept() {
+        let backup = |number| BackupInfo {
+            number,
+            taken_ms: 1,
+            bytes: 100,
+            applied_indexes: Vec::new(),
+        };
+        let mut series = BackupSeries::default();
+        series.backups.retained = vec![backup(4), backup(5), backup(6)];
+        // Backup 2 has expired since the audit.
+        series.audit.unrestorable = vec![2, 6];
+        let backups = KeptBackups::from(series);
+        let json = backups.as_json();
+        assert_eq!(
+            [&json["number"], &json["kept"], &json["unrestorable"]],
+            [&json!(5), &json!(2), &json!(1)]
+        );
+        assert!(backups.to_text().ends_with("1 CANNOT BE RESTORED"));
+    }
 }

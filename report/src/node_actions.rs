@@ -7,6 +7,7 @@
 //! operator can force such an action with an [`OverrideFlag`].
 
 use crate::ReportError;
+use crate::backups::{KeptBackups, fetch_catalog_or_empty};
 use crate::health::planned_node_tolerance;
 use crate::model::{ClusterHealth, HealthTimeLimits};
 use crate::shapes::ShapesInUse;
@@ -18,14 +19,20 @@ use tenfour_metadata_client::api::queries;
 use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection};
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_placement::{ClusterMap, DiskState, NodeState, free_capacity, next_moves};
+use tenfour_types::level::DURABLE_BACKUPS_LEVEL;
 use tenfour_types::limits::TOTAL_SHARDS;
 use tenfour_types::shard_service::DiskStatus;
-use tenfour_types::{DiskId, NodeId};
+use tenfour_types::{DiskId, NodeId, Scaled};
 use thiserror::Error;
+use tokio::time::{Instant, sleep};
 
 /// An action is rejected if the nodes that receive the moved data would end up fuller than this
 /// percentage of their capacity.
 const FILL_PERCENT_MAX: u64 = 90;
+/// How long a removal waits for the audit of the metadata backups, which trails the last move of a
+/// slot by a few seconds.
+const BACKUP_AUDIT_TIMEOUT: Duration = Duration::from_secs(20);
+const BACKUP_AUDIT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The flag that an operator must pass to confirm a risky action.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -139,9 +146,10 @@ pub async fn drain_node(
     let tolerance_after_drain = planned_node_tolerance(&map_after_drain, widest_shape);
     if tolerance_after_drain < current_tolerance && !force {
         return Err(needs_force_error(format!(
-            "without node {node_number}, some objects would survive the loss of {} nodes instead of \
+            "without node {node_number}, some objects would survive the loss of {} {}s instead of \
              {}: add a node first",
             tolerance_after_drain.map_or("no".to_owned(), |tolerance| tolerance.to_string()),
+            map.spread_domain_noun(),
             current_tolerance.unwrap_or(0)
         )));
     }
@@ -292,6 +300,15 @@ pub async fn declare_lost(
             flag: OverrideFlag::AcceptLoss,
         });
     }
+    if !accept_loss && may_hold_unrestorable_backups(metadata, &node_disk_ids(&map, node)).await? {
+        return Err(NodeActionError::NeedsOverride {
+            reason: format!(
+                "without node {node_number}, some metadata backups cannot be restored. Start this \
+                 node or the other nodes that are down first"
+            ),
+            flag: OverrideFlag::AcceptLoss,
+        });
+    }
     // Mark the node out before marking its disks lost. Otherwise the slots of the first lost disk
     // could be reassigned to another disk of the same node.
     commit_cluster_command(
@@ -308,6 +325,15 @@ pub async fn declare_lost(
     Ok(format!(
         "node {node_number} has been declared lost: its shards are being rebuilt on the other nodes"
     ))
+}
+
+async fn may_hold_unrestorable_backups(
+    metadata: &Metadata,
+    disk_ids: &[DiskId],
+) -> Result<bool, MetadataError> {
+    let backups = KeptBackups::fetch(metadata).await?;
+    let removable_disks = &backups.audit.removable_disks;
+    Ok(backups.unrestorable_count > 0 && !disk_ids.iter().all(|id| removable_disks.contains(id)))
 }
 
 /// Returns why objects may be lost for good without `node`, which is not up. Checks the stripes
@@ -372,15 +398,15 @@ pub async fn close_to_writes(
     Ok(disk_ids)
 }
 
-/// Fails if any of `disk_ids` holds misplaced shards. A shard is misplaced if it was written to a
-/// substitute disk while its assigned disk was unreachable.
-pub async fn ensure_no_misplaced_shards(
+/// Fails if any of `disk_ids` holds misplaced shards, or shards that a metadata backup needs. A shard
+/// is misplaced if it was written to a substitute disk while its assigned disk was unreachable.
+pub async fn ensure_no_needed_shards(
     metadata: &Metadata,
     node_id: NodeId,
     disk_ids: &[DiskId],
 ) -> Result<(), NodeActionError> {
     match count_misplaced_shards(metadata, disk_ids).await? {
-        0 => Ok(()),
+        0 => ensure_no_backup_shards(metadata, node_id, disk_ids).await,
         shard_count => {
             let reason = format!(
                 "node {} still holds {shard_count} misplaced shards, which are being moved to their \
@@ -395,17 +421,60 @@ pub async fn ensure_no_misplaced_shards(
     }
 }
 
+async fn ensure_no_backup_shards(
+    metadata: &Metadata,
+    node_id: NodeId,
+    disk_ids: &[DiskId],
+) -> Result<(), NodeActionError> {
+    if metadata.refresh_level().await?.level < DURABLE_BACKUPS_LEVEL {
+        return Ok(());
+    }
+    let catalog = metadata.cluster_query(queries::Backups).await?;
+    if catalog.last_started_number == 0 {
+        return Ok(());
+    }
+    let deadline = Instant::now() + BACKUP_AUDIT_TIMEOUT.scaled();
+    while Instant::now() < deadline {
+        let audit = metadata.cluster_query(queries::BackupSeries).await?.audit;
+        if audit.last_started_number >= catalog.highest_number()
+            && disk_ids.iter().all(|id| audit.removable_disks.contains(id))
+        {
+            return Ok(());
+        }
+        sleep(BACKUP_AUDIT_POLL_INTERVAL).await;
+    }
+    let node_number = node_id.0;
+    let map = metadata.refresh_map().await?;
+    let advice = if !is_leaving(&map, node_id) {
+        format!("drain it with `tenfour admin node drain {node_number}`")
+    } else if require_node_state(&map, node_id)? == NodeState::Up {
+        "repair copies their shards to other nodes, unless it is paused or the disks are full"
+            .to_owned()
+    } else {
+        "start the node, or pass --force if its disks are lost".to_owned()
+    };
+    Err(NodeActionError::NotYet {
+        reason: format!("metadata backups may still depend on node {node_number} ({advice})"),
+        retry_hint: "try again later",
+    })
+}
+
 /// Permanently removes a node. Call [`close_to_writes`] first. The node must hold no data that is
 /// still needed.
 pub async fn remove_closed_node(
     metadata: &Metadata,
     node: NodeId,
 ) -> Result<String, NodeActionError> {
+    let may_lose_backups = metadata.level() < DURABLE_BACKUPS_LEVEL
+        && fetch_catalog_or_empty(metadata).await.newest().is_some();
     commit_cluster_command(metadata, ClusterCommand::RemoveNode { node }).await?;
-    Ok(format!(
-        "node {} has been removed; it held no data that is still needed",
-        node.0
-    ))
+    let outcome = if may_lose_backups {
+        "it held no object data that is still needed, but the existing metadata backups lose its \
+         shards, because they are moved only once the upgrade is complete"
+    } else {
+        "it held no data that is still needed"
+    };
+    Ok(format!("node {} has been removed; {outcome}", node.0))
 }
 
 /// Closes a node to writes, then removes it. Fails instead of waiting if data is still moving off
@@ -415,7 +484,7 @@ pub async fn close_and_remove(
     node_id: NodeId,
 ) -> Result<String, NodeActionError> {
     let disk_ids = close_to_writes(metadata, node_id).await?;
-    ensure_no_misplaced_shards(metadata, node_id, &disk_ids).await?;
+    ensure_no_needed_shards(metadata, node_id, &disk_ids).await?;
     remove_closed_node(metadata, node_id).await
 }
 
@@ -482,7 +551,8 @@ fn usable_capacity_bytes(map: &ClusterMap) -> u64 {
         .iter()
         .filter(|(id, _)| map.accepts_substitute_shards(**id))
     {
-        *bytes_per_node.entry(disk.node).or_default() += u64::from(disk.weight) << 30;
+        let domain = map.spread_domain_of_node(disk.node);
+        *bytes_per_node.entry(domain).or_default() += u64::from(disk.weight) << 30;
     }
     free_capacity(
         &bytes_per_node.into_values().collect::<Vec<_>>(),

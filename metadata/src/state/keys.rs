@@ -172,6 +172,8 @@ pub(super) mod tag {
     /// Group 0: the `GroupLocations`, which say which replicas host each group. Absent while all
     /// replicas host every group.
     pub(in crate::state) const GROUP_LOCATIONS: u8 = 61;
+    /// Group 0: the `BackupAudit`.
+    pub(in crate::state) const BACKUP_AUDIT: u8 = 62;
     /// Group 0: config version → the `ConfigKey`s that changed in that version.
     pub(in crate::state) const CONFIG_LOG: u8 = 70;
     /// Group 0: the number of entries in the cluster configuration.
@@ -182,6 +184,10 @@ pub(super) mod tag {
     pub(in crate::state) const OWNER_USAGE: u8 = 73;
     /// Group 0: the `JobSettings`.
     pub(in crate::state) const JOB_SETTINGS: u8 = 74;
+    /// Group 0: the `HostRegistry`.
+    pub(in crate::state) const HOSTS: u8 = 77;
+    /// Group 0: node → its `NodeClaim`.
+    pub(in crate::state) const NODE_CLAIM: u8 = 79;
 }
 
 /// First key byte of the rows in `Space::Uploads`.

@@ -18,6 +18,8 @@
 //! A shard whose home disk is full stays on another disk. If a stripe has several such shards,
 //! [`spread`] keeps them on different nodes.
 //!
+//! The shards of metadata backups have no home disks. [`backups`] repairs them.
+//!
 //! **Safety under concurrency.** `docs/adr/0005-repair.md` explains why repair is safe during PUTs,
 //! overwrites, DELETEs and map changes. In short:
 //!
@@ -40,6 +42,7 @@
 //! `docs/ARCHITECTURE.md` defines the terms.
 
 mod assignment;
+mod backups;
 mod concurrency;
 mod help;
 mod latency;
@@ -87,7 +90,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 pub struct RepairTask {
     counters: Arc<RepairCounters>,
     helper: Arc<ReconstructionHelper>,
-    _task: BackgroundTask,
+    _tasks: [BackgroundTask; 2],
 }
 
 impl RepairTask {
@@ -107,6 +110,14 @@ impl RepairTask {
             open_disks: open_disks.clone(),
             metadata: metadata.clone(),
         };
+        let backups_task = {
+            let config = config.clone();
+            let metadata = metadata.clone();
+            let job = resources.job.clone();
+            resources.job.spawn(move || {
+                backups::repair_forever(config.clone(), metadata.clone(), job.clone())
+            })
+        };
         let config = config.clone();
         let task = resources.job.clone().spawn(move || {
             let worker = RepairWorker {
@@ -123,7 +134,7 @@ impl RepairTask {
         Self {
             counters,
             helper: Arc::new(helper),
-            _task: task,
+            _tasks: [task, backups_task],
         }
     }
 

@@ -204,8 +204,8 @@ impl<'a> RepairRound<'a> {
         let map = self.worker.metadata.refresh_map().await?;
         let mut jobs = Vec::new();
         for (stripe_id, copies) in damaged_copies_by_stripe {
-            // The shards of a metadata backup have no stripe row. They are not repaired, because
-            // the next backup replaces them.
+            // The shards of a metadata backup have no stripe row. They stay marked as damaged,
+            // which makes `super::backups` rebuild them.
             let may_have_row = self
                 .worker
                 .metadata

@@ -1,4 +1,5 @@
-//! Lists a disk's shard copies, page by page, for a metadata restore.
+//! Lists a disk's shard copies, page by page, for a metadata restore and for the repair of metadata
+//! backups. A backup's shards that are known to be damaged are left out, so they count as missing.
 
 use super::responses::{PendingResponse, StorageResponse};
 use crate::store::{CopyPage, DiskStore, ShardKey};
@@ -22,13 +23,18 @@ pub(super) fn spawn_list_page(
         let listing_result = store
             .run_blocking(move |store| store.list_copies(after_key, limit))
             .await;
-        let result = listing_result.and_then(|inner| inner).map(to_wire_page);
+        let result = listing_result
+            .and_then(|inner| inner)
+            .map(|page| to_wire_page(&store, &page));
         pending_response.send(StorageResponse::ListedCopies { request_id, result });
     });
 }
 
-fn to_wire_page(page: CopyPage) -> ShardCopyPage {
-    let copies = page.copies.iter();
+fn to_wire_page(store: &DiskStore<Buffer>, page: &CopyPage) -> ShardCopyPage {
+    let copies = page
+        .copies
+        .iter()
+        .filter(|copy| !(copy.key.stripe.is_backup() && store.is_marked_damaged(&copy.key)));
     ShardCopyPage {
         entries: copies.map(|copy| (copy.key, copy.payload_bytes)).collect(),
         next: page.next_cursor,

@@ -7,17 +7,21 @@
 //! Invariant: an unreadable index takes the disk out of service until the index is rebuilt.
 
 use super::DiskStore;
+use super::open::RESTART_SEQUENCE_SKIP;
 use super::record::ShardKey;
 use super::shared::SharedDiskState;
 use crate::disk::Disk;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use tenfour_metadata_client::api::claims::DiskProgress;
 use tenfour_types::shard_service::ShardError;
 
 /// Type-erased access to `SharedDiskState`, so that [`DiskStore`] need not be generic over the disk
 /// type.
 pub(super) trait ShardInventory: Send + Sync {
     fn is_missing(&self, key: &ShardKey) -> Result<bool, ShardError>;
+    fn is_marked_damaged(&self, key: &ShardKey) -> bool;
     fn mark_missing(&self, key: ShardKey);
     fn mark_unreferenced(&self, key: &ShardKey);
     fn load_value(&self, name: &str) -> Option<Vec<u8>>;
@@ -32,6 +36,9 @@ impl<D: Disk> ShardInventory for Arc<SharedDiskState<D>> {
             Err(ShardError::NotFound | ShardError::Damaged) => Ok(true),
             Err(error) => Err(error),
         }
+    }
+    fn is_marked_damaged(&self, key: &ShardKey) -> bool {
+        self.index.is_marked_damaged(key)
     }
     fn mark_missing(&self, key: ShardKey) {
         self.index.mark_damaged(key);
@@ -78,6 +85,11 @@ impl<M> DiskStore<M> {
         lookup_result.map(|()| keys)
     }
 
+    /// Whether the shard was found damaged since the disk was opened, and has not been stored again.
+    pub fn is_marked_damaged(&self, key: &ShardKey) -> bool {
+        self.shared_state.is_marked_damaged(key)
+    }
+
     /// Adds a shard to [`Self::damaged_keys`] because it belongs on this disk but is missing.
     pub fn mark_missing(&self, key: ShardKey) {
         self.shared_state.mark_missing(key);
@@ -86,6 +98,41 @@ impl<M> DiskStore<M> {
     /// Removes a shard from [`Self::damaged_keys`] because no stripe references it.
     pub fn mark_unreferenced(&self, key: &ShardKey) {
         self.shared_state.mark_unreferenced(key);
+    }
+
+    /// Records that repair has given up on a shard for now, because too few others are left.
+    pub(crate) fn mark_unrecoverable(&self, key: ShardKey) {
+        if self.shared_state.is_marked_damaged(&key) {
+            self.unrecoverable_keys.lock().insert(key);
+        }
+    }
+
+    /// Returns how many of [`Self::damaged_keys`] repair can still be expected to rebuild.
+    pub(crate) fn pending_repair_count(&self) -> usize {
+        let damaged_keys = BTreeSet::from_iter(self.damaged_keys());
+        let mut unrecoverable_keys = self.unrecoverable_keys.lock();
+        unrecoverable_keys.retain(|key| damaged_keys.contains(key));
+        damaged_keys.len() - unrecoverable_keys.len()
+    }
+
+    /// Returns the progress that recovery found.
+    pub fn progress_at_open(&self) -> DiskProgress {
+        self.progress_at_open
+    }
+
+    /// Returns a progress that the next recovery reaches, unless the disk loses durable data.
+    pub fn progress(&self) -> DiskProgress {
+        let (shard_count, shard_bytes) = self.shared_state.live_records_and_bytes();
+        // The numbers that recovery skipped are durable only once a record follows them.
+        let recovered_sequence = self.progress_at_open.sequence;
+        let sequence = Some(self.next_sequence())
+            .filter(|sequence| *sequence > recovered_sequence + RESTART_SEQUENCE_SKIP)
+            .unwrap_or(recovered_sequence);
+        DiskProgress {
+            sequence,
+            shard_count,
+            shard_bytes,
+        }
     }
 
     /// Returns the value last passed to [`Self::save_value`]. A power loss may bring back an older

@@ -4,9 +4,9 @@
 use crate::response::ApiError;
 use serde::Serialize;
 use serde_json::{Value, json};
-use tenfour_metadata_client::api::queries;
 use tenfour_metadata_client::{Metadata, MetadataStatus};
 use tenfour_report::ReportError;
+use tenfour_report::backups::KeptBackups;
 
 /// How this gateway was deployed. The web console uses this to suggest which commands to run and
 /// which files to edit. The console assumes that the cluster's other processes were deployed in the
@@ -29,11 +29,9 @@ pub enum Deployment {
 
 /// Returns the metadata replicas and the restorable backups. The backups are listed newest first.
 pub async fn replicas_and_backups(metadata: &Metadata) -> Result<Value, ApiError> {
-    let (status, response) =
-        tokio::try_join!(metadata.status(), metadata.cluster_query(queries::Backups))
-            .map_err(ReportError::from)?;
-    let backups = response;
-    let backups_json = backups.retained.iter().rev().map(|backup| json!({ "number": backup.number, "taken_ms": backup.taken_ms, "bytes": backup.bytes }));
+    let (status, backups) = tokio::try_join!(metadata.status(), KeptBackups::fetch(metadata))
+        .map_err(ReportError::from)?;
+    let backups_json = backups.restorable.retained.iter().rev().map(|backup| json!({ "number": backup.number, "taken_ms": backup.taken_ms, "bytes": backup.bytes }));
     Ok(json!({ "replicas": replicas_json(&status), "backups": backups_json.collect::<Vec<_>>() }))
 }
 

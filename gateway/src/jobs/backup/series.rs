@@ -14,7 +14,7 @@ use tenfour_metadata_client::api::queries;
 use tenfour_metadata_client::{GroupLogIndexes, MetadataError};
 use tenfour_placement::NodeState;
 use tenfour_types::DiskId;
-use tenfour_types::level::INCREMENTAL_BACKUPS_LEVEL;
+use tenfour_types::level::{DURABLE_BACKUPS_LEVEL, INCREMENTAL_BACKUPS_LEVEL};
 
 /// Maximum number of increments after a full backup. A restore reads all of them, and a damaged one
 /// invalidates its successors.
@@ -72,19 +72,20 @@ impl SeriesStatus {
     }
 
     /// Returns the base for the next increment, if any: the newest backup, with the Raft log index
-    /// that it reached in each object metadata group.
+    /// that it reached in each object metadata group. A lost backup is no base.
     pub(super) fn increment_base(&self) -> Option<(&BackupInfo, GroupLogIndexes)> {
         let newest_backup = self
             .backup_series
             .backups
             .newest()
-            .filter(|_| self.backup_series.full_backups.series_id != 0)?;
+            .filter(|_| self.backup_series.full_backups.series_id != 0)
+            .filter(|_| !self.backup_series.is_newest_lost())?;
         Some((newest_backup, backup_log_indexes(newest_backup)))
             .filter(|(_, log_indexes)| !log_indexes.is_empty())
     }
 
     /// Returns true if the increments are too many or too large, or if a disk was lost since the
-    /// last full backup. A lost disk matters because repair does not rebuild the shards of backups.
+    /// last full backup (see [`load_lost_disks`]).
     pub(super) fn needs_full_backup(&self, lost_disks: &[DiskId]) -> bool {
         let Some(full_backup) = self.newest_full_backup() else {
             return true;
@@ -142,8 +143,11 @@ impl SeriesStatus {
 }
 
 /// Returns the disks that are permanently out of service, including those removed from the cluster
-/// map. The backup shards on those disks are lost.
+/// map. The backup shards on those disks are lost. Returns no disks if the cluster repairs backups.
 pub(super) async fn load_lost_disks(gateway: &Gateway) -> Result<Vec<DiskId>, MetadataError> {
+    if gateway.metadata().level() >= DURABLE_BACKUPS_LEVEL {
+        return Ok(Vec::new());
+    }
     let (_, mut lost_disks) = gateway
         .metadata()
         .cluster_query(queries::RemovedIds)
@@ -200,6 +204,7 @@ mod tests {
                 retained: backup_infos,
             },
             full_backups,
+            ..BackupSeries::default()
         };
         SeriesStatus {
             backup_series,
@@ -219,6 +224,15 @@ mod tests {
         assert!(test_series_status(1 << 40, &[1; 144]).needs_full_backup(&lost_disks));
         assert!(test_series_status(1 << 30, &[1 << 28; 3]).needs_full_backup(&lost_disks));
         assert!(test_series_status(1 << 40, &[]).needs_full_backup(&[DiskId(4), DiskId(5)]));
+    }
+
+    #[test]
+    fn lost_backup_is_no_base_unless_disks_are_only_unreachable() {
+        let mut series_status = test_series_status(1 << 20, &[9]);
+        series_status.backup_series.audit.unrestorable = vec![1, 2];
+        assert!(series_status.increment_base().is_none());
+        series_status.backup_series.audit.unreachable_disks = vec![DiskId(3)];
+        assert!(series_status.increment_base().is_some());
     }
 
     #[test]

@@ -78,9 +78,46 @@ pub struct BackupInfo {
 pub struct BackupSeries {
     pub backups: BackupCatalog,
     pub full_backups: FullBackups,
+    /// Empty below feature level 6.
+    pub audit: BackupAudit,
+}
+
+/// What the last listing of the backups' shards on all disks has shown.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct BackupAudit {
+    /// [`BackupCatalog::last_started_number`] before the disks were listed.
+    pub last_started_number: u64,
+    /// Retained backups that cannot be restored from the disks that were listed.
+    pub unrestorable: Vec<u64>,
+    /// Number of restorable backups that lack shards.
+    pub degraded_count: u32,
+    /// Number of node losses that all restorable backups survive.
+    pub node_tolerance: Option<u8>,
+    /// Disks that are expected to return, but could not be listed.
+    pub unreachable_disks: Vec<DiskId>,
+    /// Disks that have no placement group slots, and on which no backup depends.
+    pub removable_disks: Vec<DiskId>,
 }
 
 impl BackupSeries {
+    /// Returns the retained backups, without those that are known to be unrestorable.
+    pub fn restorable(&self) -> BackupCatalog {
+        let mut catalog = self.backups.clone();
+        catalog
+            .retained
+            .retain(|backup| !self.audit.unrestorable.contains(&backup.number));
+        catalog
+    }
+
+    /// Whether the newest backup cannot be restored, although no disk is merely unreachable.
+    pub fn is_newest_lost(&self) -> bool {
+        self.audit.unreachable_disks.is_empty()
+            && self
+                .backups
+                .newest()
+                .is_some_and(|newest| self.audit.unrestorable.contains(&newest.number))
+    }
+
     /// Like [`BackupCatalog::is_obsolete`], but never true for the most recently started full
     /// backup. A full backup can run for hours, and incremental backups with higher numbers
     /// complete in the meantime.

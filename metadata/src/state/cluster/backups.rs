@@ -11,12 +11,12 @@
 //! Invariant: the last restorable backup is never removed.
 
 use super::ClusterTxn;
-use crate::state::keys::tag;
+use crate::state::keys::{self, tag};
 use crate::state::rows;
-use crate::table::{Table, TableError, TableMut};
+use crate::table::{Space, Table, TableError, TableMut};
 use tenfour_metadata_client::api::backup::{
-    BACKUPS_RETAINED, BackupCatalog, BackupInfo, BackupSeries, FULL_BACKUPS_RETAINED_MAX,
-    FULL_BACKUPS_RETAINED_MIN, FinishedBackup, FullBackup, FullBackups,
+    BACKUPS_RETAINED, BackupAudit, BackupCatalog, BackupInfo, BackupSeries,
+    FULL_BACKUPS_RETAINED_MAX, FULL_BACKUPS_RETAINED_MIN, FinishedBackup, FullBackup, FullBackups,
 };
 use tenfour_metadata_client::api::cluster::{ClusterRejection, ClusterReply, ClusterSuccess};
 
@@ -30,7 +30,20 @@ pub fn load_backup_series(table: &dyn Table) -> Result<BackupSeries, TableError>
     Ok(BackupSeries {
         backups: load_backup_catalog(table)?,
         full_backups,
+        audit: rows::get_singleton(table, tag::BACKUP_AUDIT)?.unwrap_or_default(),
     })
+}
+
+/// Stores `audit`, unless it was delayed past the audit of a later backup.
+pub(super) fn record_audit(
+    txn: &mut ClusterTxn<'_>,
+    audit: &BackupAudit,
+) -> Result<ClusterReply, TableError> {
+    if audit.last_started_number < load_backup_series(txn.table)?.audit.last_started_number {
+        return Ok(Err(ClusterRejection::BackupSuperseded));
+    }
+    rows::put_singleton(txn.table, tag::BACKUP_AUDIT, audit)?;
+    Ok(Ok(ClusterSuccess::Done))
 }
 
 /// Returns the highest backup number at the time the metadata was restored, or `None` if it was
@@ -51,7 +64,9 @@ pub fn reset_series_after_restore(
     let BackupSeries {
         backups: mut catalog,
         mut full_backups,
+        ..
     } = load_backup_series(table)?;
+    table.remove(Space::State, &keys::state(tag::BACKUP_AUDIT));
     if full_backups != FullBackups::default() {
         (full_backups.last_started_number, full_backups.series_id) = (0, 0);
         save_full_backups(table, &full_backups)?;
@@ -109,6 +124,7 @@ pub(super) fn start_full_backup(
         let BackupSeries {
             backups: catalog,
             mut full_backups,
+            ..
         } = load_backup_series(txn.table)?;
         (
             full_backups.last_started_number,
@@ -129,6 +145,7 @@ pub(super) fn finish_standalone_backup(
     let BackupSeries {
         backups: mut catalog,
         full_backups,
+        ..
     } = load_backup_series(txn.table)?;
     // Full backups are tracked separately only from feature level 3 on. If one is recorded, the
     // cluster reached that level while this backup ran. Reject this backup in that case. The code
@@ -157,6 +174,7 @@ pub(super) fn finish_backup_in_series(
     let BackupSeries {
         backups: mut catalog,
         mut full_backups,
+        ..
     } = load_backup_series(txn.table)?;
     let FinishedBackup {
         backup,

@@ -1,6 +1,7 @@
 //! Tests of repair, scrub and garbage collection. They run 14 nodes in one process, with the real
 //! transport, disks and metadata service.
 
+mod backups;
 mod garbage;
 mod hangs;
 mod helpers;

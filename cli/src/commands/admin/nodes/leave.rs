@@ -37,7 +37,7 @@ pub(super) async fn remove_drained_node(
         wait_until_node_empty(session, metadata, node_id).await?;
     }
     let disk_ids = node_actions::close_to_writes(metadata, node_id).await?;
-    wait_for_no_misplaced_shards(session, metadata, node_id, &disk_ids, should_wait).await?;
+    wait_for_no_needed_shards(session, metadata, node_id, &disk_ids, should_wait).await?;
     session.print(node_actions::remove_closed_node(metadata, node_id).await?);
     if let Some(dir) = session.local_cluster_dir() {
         remove_node(dir, node_number)?;
@@ -50,9 +50,9 @@ pub(super) async fn remove_drained_node(
     Ok(())
 }
 
-/// Checks that the node's disks hold no misplaced shards (shards that belong on another disk). If
-/// any remain, waits for them to move when `should_wait` is set. Otherwise fails.
-async fn wait_for_no_misplaced_shards(
+/// Checks that the node's disks hold no misplaced shards, and none that a backup needs. If any
+/// remain, waits for them to move when `should_wait` is set. Otherwise fails.
+async fn wait_for_no_needed_shards(
     session: &Session,
     metadata: &Metadata,
     node_id: NodeId,
@@ -61,7 +61,7 @@ async fn wait_for_no_misplaced_shards(
 ) -> Result<()> {
     let mut last_reported_reason = String::new();
     loop {
-        match node_actions::ensure_no_misplaced_shards(metadata, node_id, disk_ids).await {
+        match node_actions::ensure_no_needed_shards(metadata, node_id, disk_ids).await {
             Err(NodeActionError::NotYet { reason, .. }) if should_wait => {
                 if reason != last_reported_reason {
                     noteln!(session, "{reason}");
