@@ -175,14 +175,16 @@ fn check_spread_reachable(map: &ClusterMap, health: &HealthView) -> Result<(), N
         .filter(|(id, _)| map.accepts_substitute_shards(**id))
         .map(|(_, disk)| disk.node)
         .collect();
-    let connected_count = writable_nodes
-        .iter()
-        .filter(|node| health.is_connected_or_dormant(**node))
-        .count();
-    let can_write = |node_count| map.shape_for_usable_nodes(node_count).is_some();
-    if map.has_spread_rule() && can_write(writable_nodes.len()) && !can_write(connected_count) {
+    let mut connected_nodes = writable_nodes.clone();
+    connected_nodes.retain(|node| health.is_connected_or_dormant(*node));
+    let can_write = |nodes: &BTreeSet<NodeId>| {
+        let domains = nodes.iter().map(|node| map.spread_domain_of_node(*node));
+        map.shape_for_usable_nodes(domains.collect::<BTreeSet<_>>().len())
+            .is_some()
+    };
+    if map.has_spread_rule() && can_write(&writable_nodes) && !can_write(&connected_nodes) {
         return Err(NotReady::TooFewNodesForWrites {
-            connected: connected_count,
+            connected: connected_nodes.len(),
             total: writable_nodes.len(),
         });
     }

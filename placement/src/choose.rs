@@ -47,54 +47,56 @@ impl ClusterMap {
     }
 
     /// Returns the shards that should move elsewhere to spread a stripe as evenly as possible over
-    /// the nodes with free space. These are the shards that a node would hold beyond its even share
-    /// if the stripe were written to `disks`. There are such shards if nodes were added and the
-    /// stripe's placement group has not been rebalanced yet.
+    /// the spread domains with free space. These are the shards that a domain would hold beyond its
+    /// even share if the stripe were written to `disks`. There are such shards if nodes were added
+    /// and the stripe's placement group has not been rebalanced yet.
     pub fn overcrowded_shards(
         &self,
         disks: &[DiskId; TOTAL_SHARDS],
         shape: Shape,
         has_space: impl Fn(DiskId) -> bool,
     ) -> Vec<ShardIndex> {
-        let mut shards_by_node: BTreeMap<Option<NodeId>, Vec<ShardIndex>> = BTreeMap::new();
+        let mut shards_by_domain: BTreeMap<Option<NodeId>, Vec<ShardIndex>> = BTreeMap::new();
         let shard_count = shape.total_shard_count();
         for index in shape.shards() {
-            shards_by_node
-                .entry(self.node_of(disks[index.get()]))
+            shards_by_domain
+                .entry(self.spread_domain_of(disks[index.get()]))
                 .or_default()
                 .push(index);
         }
-        if shards_by_node.len() == shard_count {
+        if shards_by_domain.len() == shard_count {
             return Vec::new();
         }
         let writable_disks = self
             .disks
             .iter()
             .filter(|(id, _)| self.accepts_substitute_shards(**id) && has_space(**id));
-        let node_count = writable_disks
-            .map(|(_, disk)| disk.node)
+        let domain_count = writable_disks
+            .map(|(_, disk)| self.spread_domain_of_node(disk.node))
             .collect::<BTreeSet<_>>()
             .len()
             .clamp(1, shard_count);
         let mut shard_lists_longest_first: Vec<Vec<ShardIndex>> =
-            shards_by_node.into_values().collect();
+            shards_by_domain.into_values().collect();
         shard_lists_longest_first.sort_by_key(|shards| Reverse(shards.len()));
-        let even_shard_share = |node_rank: usize| {
-            shard_count / node_count + usize::from(node_rank < shard_count % node_count)
+        let even_shard_share = |domain_rank: usize| {
+            shard_count / domain_count + usize::from(domain_rank < shard_count % domain_count)
         };
         shard_lists_longest_first
             .into_iter()
             .enumerate()
-            .flat_map(|(node_rank, shards)| shards.into_iter().skip(even_shard_share(node_rank)))
+            .flat_map(|(domain_rank, shards)| {
+                shards.into_iter().skip(even_shard_share(domain_rank))
+            })
             .collect()
     }
 
     /// Chooses a substitute disk for each shard in `shards_to_place`. Returns `None` if no disk is
     /// available.
     ///
-    /// Each shard goes to the disk that spreads the stripe most evenly: over nodes first, then
-    /// racks, then disks. Ties are broken at random, in proportion to the disk's weight times its
-    /// `free_fraction` (a relative measure of free space). A disk whose `free_fraction` is 0 is
+    /// Each shard goes to the disk that spreads the stripe most evenly: over hosts first, then
+    /// nodes, racks and disks. Ties are broken at random, in proportion to the disk's weight times
+    /// its `free_fraction` (a relative measure of free space). A disk whose `free_fraction` is 0 is
     /// never chosen.
     ///
     /// `other_disks` are the disks that hold the stripe's other shards. The caller may also include
@@ -114,6 +116,7 @@ impl ClusterMap {
             (disk.state == DiskState::Up).then_some(DiskLocation {
                 disk: id,
                 node: disk.node,
+                spread_domain: self.spread_domain_of_node(disk.node),
                 rack: &node.rack,
             })
         };
@@ -147,26 +150,22 @@ impl ClusterMap {
 struct DiskLocation<'a> {
     disk: DiskId,
     node: NodeId,
+    spread_domain: NodeId,
     rack: &'a str,
 }
 
 impl DiskLocation<'_> {
-    /// Counts the stripe's shards on this location's node, rack and disk, in that order. A stripe
-    /// has few shards, so scanning them is cheaper than keeping a counter for every disk in the
-    /// map.
+    /// Counts the stripe's shards in each of this location's failure domains. A stripe has few
+    /// shards, so scanning them is cheaper than keeping a counter for every disk in the map.
     fn count_colocated_shards(&self, used_locations: &[DiskLocation<'_>]) -> Crowding {
-        let same_rack_locations = used_locations
-            .iter()
-            .filter(|other| other.rack == self.rack);
-        same_rack_locations.fold(
-            (0, 0, 0),
-            |(node_shards, rack_shards, disk_shards), other| {
-                let same_node = other.node == self.node;
-                let same_disk = other.disk == self.disk;
+        used_locations.iter().fold(
+            (0, 0, 0, 0),
+            |(host_shards, node_shards, rack_shards, disk_shards), other| {
                 (
-                    node_shards + u16::from(same_node),
-                    rack_shards + 1,
-                    disk_shards + u16::from(same_disk),
+                    host_shards + u16::from(other.spread_domain == self.spread_domain),
+                    node_shards + u16::from(other.node == self.node),
+                    rack_shards + u16::from(other.rack == self.rack),
+                    disk_shards + u16::from(other.disk == self.disk),
                 )
             },
         )

@@ -51,9 +51,14 @@ pub enum DeltaError {
 }
 
 impl MapDelta {
-    /// Computes the delta from `old_map` to `new_map`. A delta cannot express a change of
-    /// `target_node_tolerance`. If the maps differ in that field, applying the delta fails with
+    /// Whether a delta can turn `old_map` into `new_map`. If not, applying it fails with
     /// `ChecksumMismatch`.
+    pub fn can_express(old_map: &ClusterMap, new_map: &ClusterMap) -> bool {
+        old_map.target_node_tolerance == new_map.target_node_tolerance
+            && old_map.hosts == new_map.hosts
+    }
+
+    /// Computes the delta from `old_map` to `new_map`.
     pub fn between(old_map: &ClusterMap, new_map: &ClusterMap) -> Self {
         let mut changed_slots: Vec<ChangedSlot> = Vec::new();
         for (group_index, new_group) in new_map.groups.iter().enumerate() {

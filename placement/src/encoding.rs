@@ -6,7 +6,11 @@
 //!
 //! The *extended encoding* is used if `target_node_tolerance` is not 0. It puts
 //! [`EXTENDED_FORMAT_MARKER`] and `target_node_tolerance` in front of those four values.
+//!
+//! If nodes share hosts, which the map records from feature level 6 on, [`HOSTS_FORMAT_MARKER`] and
+//! `hosts` take the place of [`EXTENDED_FORMAT_MARKER`].
 
+use crate::hosts::SharedHosts;
 use crate::map::ClusterMap;
 use serde::de::{Error, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -16,8 +20,10 @@ use tenfour_types::Epoch;
 /// Starts the extended encoding. It takes the place of the short encoding's epoch, and no cluster
 /// ever reaches this epoch. The value is stored on disk, so it must not change.
 const EXTENDED_FORMAT_MARKER: Epoch = Epoch(u64::MAX);
-/// Number of values in the extended encoding.
-const EXTENDED_VALUE_COUNT: usize = 6;
+/// Like `EXTENDED_FORMAT_MARKER`, for a map with shared hosts.
+const HOSTS_FORMAT_MARKER: Epoch = Epoch(u64::MAX - 1);
+/// Number of values in the longest encoding.
+const VALUE_COUNT_MAX: usize = 7;
 
 impl Serialize for ClusterMap {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -27,8 +33,20 @@ impl Serialize for ClusterMap {
             disks,
             groups,
             target_node_tolerance,
+            hosts,
         } = self;
-        if *target_node_tolerance == 0 && *epoch != EXTENDED_FORMAT_MARKER {
+        if *hosts != SharedHosts::default() {
+            (
+                HOSTS_FORMAT_MARKER,
+                hosts,
+                target_node_tolerance,
+                epoch,
+                nodes,
+                disks,
+                groups,
+            )
+                .serialize(serializer)
+        } else if *target_node_tolerance == 0 && *epoch < HOSTS_FORMAT_MARKER {
             (epoch, nodes, disks, groups).serialize(serializer)
         } else {
             (
@@ -46,9 +64,9 @@ impl Serialize for ClusterMap {
 
 impl<'de> Deserialize<'de> for ClusterMap {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        // Requesting six values also works for the short encoding. postcard stores no length for a
-        // tuple, so the visitor can stop after four.
-        deserializer.deserialize_tuple(EXTENDED_VALUE_COUNT, ClusterMapVisitor)
+        // This also works for the shorter encodings. postcard stores no length for a tuple, so the
+        // visitor can stop early.
+        deserializer.deserialize_tuple(VALUE_COUNT_MAX, ClusterMapVisitor)
     }
 }
 
@@ -62,8 +80,15 @@ impl<'de> Visitor<'de> for ClusterMapVisitor {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut values: A) -> Result<ClusterMap, A::Error> {
-        let (target_node_tolerance, epoch) = match next_value(&mut values)? {
-            EXTENDED_FORMAT_MARKER => (next_value(&mut values)?, next_value(&mut values)?),
+        let first_value = next_value(&mut values)?;
+        let hosts = match first_value {
+            HOSTS_FORMAT_MARKER => next_value(&mut values)?,
+            _ => SharedHosts::default(),
+        };
+        let (target_node_tolerance, epoch) = match first_value {
+            EXTENDED_FORMAT_MARKER | HOSTS_FORMAT_MARKER => {
+                (next_value(&mut values)?, next_value(&mut values)?)
+            }
             epoch => (0, epoch),
         };
         Ok(ClusterMap {
@@ -72,6 +97,7 @@ impl<'de> Visitor<'de> for ClusterMapVisitor {
             disks: next_value(&mut values)?,
             groups: next_value(&mut values)?,
             target_node_tolerance,
+            hosts,
         })
     }
 }

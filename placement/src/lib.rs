@@ -22,12 +22,13 @@
 //! The same map must give the same rows on every machine, so the crate uses no I/O, clocks,
 //! floating point or global random number generator. Random choices take a `seed`.
 //!
-//! **Failure domains** nest: rack > node > disk. The *widest* row is the one that spreads its 14
-//! shards most evenly over nodes, then over racks, then over disks.
+//! **Failure domains** nest: rack > host > node > disk. The *widest* row is the one that spreads
+//! its 14 shards most evenly over hosts, then over nodes, then over racks, then over disks. Unless
+//! [hosts are failure domains](SharedHosts), each node counts as a host of its own.
 //!
-//! Nodes have priority because they fail more often. Consider one small and one large rack.
-//! Balancing racks first would pile shards on the small rack's few nodes. One node failure could
-//! then destroy more than the four shards that a stripe can afford to lose.
+//! Hosts and nodes have priority because they fail more often. Consider one small and one large
+//! rack. Balancing racks first would pile shards on the small rack's few nodes. One node failure
+//! could then destroy more than the four shards that a stripe can afford to lose.
 
 mod capacity;
 mod choose;
@@ -39,6 +40,7 @@ pub mod fixtures;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
 mod growth;
+mod hosts;
 mod map;
 mod misplaced;
 mod moves;
@@ -54,8 +56,9 @@ pub use capacity::{FreeCapacity, free_capacity, free_capacity_by_disk};
 pub use count::{default_group_count, group_count_max, recommended_group_count};
 pub use difference::{DeltaError, MapDelta};
 pub use growth::{
-    PendingMoves, move_slots_back_to_node, moves_beyond_limit, next_moves, replace_node,
+    DiskUsage, MovePlanner, PendingMoves, move_slots_back_to_node, next_moves, replace_node,
 };
+pub use hosts::SharedHosts;
 pub use map::{ClusterMap, Disk, DiskState, Node, NodeState, PlacementGroup, Slot};
 pub use moves::{PlannedMove, moves_between};
 pub use plan::{plan, reassign_lost_slots, rebalance};

@@ -4,6 +4,7 @@
 //! reference disks or nodes that it does not contain. Such disks and nodes count as unusable, and
 //! never cause a panic.
 
+use crate::hosts::SharedHosts;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use tenfour_types::limits::TOTAL_SHARDS;
@@ -18,10 +19,11 @@ pub struct ClusterMap {
     pub disks: BTreeMap<DiskId, Disk>,
     /// The placement groups, indexed by id.
     pub groups: Vec<PlacementGroup>,
-    /// The number of node losses that new stripes should survive. To achieve this, a small cluster
-    /// writes shortened stripes, which have fewer than 10 data shards. The field is always 0 below
-    /// feature level 4, where every stripe is 10+4.
+    /// The number of node losses that new stripes should survive, or of host losses if hosts are
+    /// failure domains. To achieve this, a small cluster writes shortened stripes, which have fewer
+    /// than 10 data shards. The field is always 0 below feature level 4, where every stripe is 10+4.
     pub target_node_tolerance: u8,
+    pub hosts: SharedHosts,
 }
 
 impl Wire for ClusterMap {

@@ -5,6 +5,8 @@
 //!
 //! A misplaced shard moves back to its home disk as soon as that disk has space. Until then, many
 //! shards of one stripe may be concentrated on a few nodes, where they can be lost together.
+//!
+//! If hosts are failure domains, all nodes of a host count as one node here.
 
 use crate::map::{ClusterMap, DiskState, NodeState};
 use crate::redundancy::node_tolerance;
@@ -35,7 +37,7 @@ impl ClusterMap {
         }
         let home_nodes = row
             .shards()
-            .filter_map(|index| self.node_of(self.home_disk_of(row, index)?));
+            .filter_map(|index| self.spread_domain_of(self.home_disk_of(row, index)?));
         let home_tolerance = node_tolerance(home_nodes, row.shape());
         // A stripe with fewer than 10 data shards may by chance have a higher tolerance than any
         // placement group can reach. The comparison with `attainable_node_tolerance` ensures that
@@ -47,9 +49,9 @@ impl ClusterMap {
     /// Whether a shard's return would leave more shards on one node than the stripe can lose, and
     /// another shard could return first without doing so. If none could, waiting would never end.
     fn is_home_node_crowded(&self, row: &StripeRow, index: ShardIndex) -> bool {
-        let home_node = |index| self.node_of(self.home_disk_of(row, index)?);
+        let home_node = |index| self.spread_domain_of(self.home_disk_of(row, index)?);
         let current_node = |index| match row.override_for(index) {
-            Some(disk) => self.node_of(disk),
+            Some(disk) => self.spread_domain_of(disk),
             None => home_node(index),
         };
         let has_room = |index| {
@@ -105,7 +107,7 @@ impl ClusterMap {
                 .filter_map(disk_of_shard)
                 .filter(|disk| self.is_usable(*disk));
             node_tolerance(
-                shard_disks.filter_map(|disk| self.node_of(disk)),
+                shard_disks.filter_map(|disk| self.spread_domain_of(disk)),
                 row.shape(),
             )
         };
@@ -191,11 +193,11 @@ impl ClusterMap {
         let mut shards_per_node: BTreeMap<NodeId, usize> = BTreeMap::new();
         let shard_nodes = row
             .shards()
-            .filter_map(|index| self.node_of(disk_of_shard(index)?));
+            .filter_map(|index| self.spread_domain_of(disk_of_shard(index)?));
         shard_nodes.for_each(|node| *shards_per_node.entry(node).or_default() += 1);
         let colocated_shard_count = |index: ShardIndex| {
             disk_of_shard(index)
-                .and_then(|disk| self.node_of(disk))
+                .and_then(|disk| self.spread_domain_of(disk))
                 .and_then(|node| shards_per_node.get(&node))
                 .copied()
         };
@@ -217,7 +219,7 @@ impl ClusterMap {
             .first()
             .copied()?;
         let shards_on_destination = self
-            .node_of(destination)
+            .spread_domain_of(destination)
             .and_then(|node| shards_per_node.get(&node))
             .copied()
             .unwrap_or(0);

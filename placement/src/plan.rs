@@ -4,12 +4,12 @@
 //! An initial plan and an update use the same steps. In an initial plan all slots are vacant. In an
 //! update, only the slots of removed disks are vacant.
 //!
-//! 1. *Fill*: each vacant slot gets the least crowded disk, which is the disk whose node and rack
-//!    hold the fewest of the row's slots. Ties go to the least loaded disk, which has the fewest
-//!    slots per unit of weight. Remaining ties go to the disk with the lowest *draw*, a hash of
-//!    placement group and disk.
+//! 1. *Fill*: each vacant slot gets the least crowded disk, which is the disk whose failure
+//!    domains hold the fewest of the row's slots. Ties go to the least loaded disk, which has the
+//!    fewest slots per unit of weight. Remaining ties go to the disk with the lowest *draw*, a hash
+//!    of placement group and disk.
 //! 2. *Widen*: slots move until each row is as wide as possible. A row is *wider* the more evenly
-//!    it is spread over nodes, racks and disks.
+//!    it is spread over hosts, nodes, racks and disks.
 //! 3. *Balance*: slots move from more loaded to less loaded disks without narrowing any row. If no
 //!    single move is possible, a short chain of moves through other disks is used.
 //! 4. *Arrange*: stripes with fewer than 10 data shards (*shortened* stripes) use only some slots
@@ -43,6 +43,7 @@ const MOVE_CHAIN_LENGTH_MAX: usize = 3;
 /// moves none.
 const BALANCE_ROUNDS_MAX: usize = 4;
 const VACANT_SLOT: u32 = u32::MAX;
+const NO_GAIN: [i32; 4] = [0; 4];
 
 /// Plans the placement groups of a new cluster. Returns no groups if no disk can take slots.
 ///
@@ -320,7 +321,7 @@ impl<'a> PlacementTable<'a> {
                 .min_crowding()
                 .map(|min_crowding| spread_gain(shard_counts.crowding(current_disk), min_crowding));
             shard_counts.add_shard(current_disk);
-            let gain = gain.filter(|&gain| gain > (0, 0, 0))?;
+            let gain = gain.filter(|&gain| gain > NO_GAIN)?;
             Some((
                 shard_index,
                 current_disk,
@@ -382,7 +383,7 @@ impl<'a> PlacementTable<'a> {
             }
             let best_swap = candidate_swaps.into_iter().max();
             let Some((_, _, stored_index, omitted_index)) =
-                best_swap.filter(|(gain, ..)| *gain > (0, 0, 0))
+                best_swap.filter(|(gain, ..)| *gain > NO_GAIN)
             else {
                 return;
             };
@@ -526,11 +527,12 @@ impl<'a> PlacementTable<'a> {
                 row.iter().for_each(|&disk| shard_counts.add_shard(disk));
                 shard_counts.remove_shard(from_disk);
                 let crowding = shard_counts.crowding(from_disk);
+                let (_, _, rack_shards, _) = crowding;
                 // For speed, consider only racks that hold as many of the row's other shards as the
                 // rack of `from_disk` does. If racks have unequal sizes, this usually excludes most
                 // disks.
                 for (_, rack_disks) in unvisited_by_rack.iter_mut().filter(|(rack_index, _)| {
-                    shard_counts.shards_in_rack(*rack_index) == crowding.1
+                    shard_counts.shards_in_rack(*rack_index) == rack_shards
                 }) {
                     matching_disks.extend(
                         rack_disks
@@ -615,15 +617,15 @@ impl<'a> PlacementTable<'a> {
 }
 
 /// Returns how much a shard's crowding decreases if the shard moves from one disk to another.
-/// Crowding has three components: the number of the row's other shards on the disk's node, in its
-/// rack, and on the disk itself. The result is the decrease of each component.
-fn spread_gain(current_crowding: Crowding, candidate_crowding: Crowding) -> (i32, i32, i32) {
+/// The result has the decrease of each component of [`Crowding`].
+fn spread_gain(current_crowding: Crowding, candidate_crowding: Crowding) -> [i32; 4] {
     let decrease = |current: u16, candidate: u16| i32::from(current) - i32::from(candidate);
-    (
+    [
         decrease(current_crowding.0, candidate_crowding.0),
         decrease(current_crowding.1, candidate_crowding.1),
         decrease(current_crowding.2, candidate_crowding.2),
-    )
+        decrease(current_crowding.3, candidate_crowding.3),
+    ]
 }
 
 /// Follows `predecessors` to build the chain of slot moves from `source_disk` to `end_disk`.

@@ -2,7 +2,7 @@
 //! each slot. A disk is *open* if it may get new slots.
 //!
 //! Invariant: [`DiskRanking::next`] returns either `None` or the disk that a full scan of the open
-//! disks would choose. A full scan chooses the least crowded disk, whose node and rack hold the
+//! disks would choose. A full scan chooses the least crowded disk, whose failure domains hold the
 //! fewest of the row's shards. Ties go to the least loaded disk, then to the disk with the lowest
 //! *draw* (a hash of placement group and disk).
 
@@ -102,11 +102,10 @@ impl<'a> DiskRanking<'a> {
         self.candidates.sort_unstable();
     }
 
-    /// Returns the best candidate disk on a node that the row does not use yet. `shard_counts`
-    /// counts the row's shards per disk, node and rack. `None` means that the caller must scan all
-    /// disks.
+    /// Returns the best candidate disk on a host that the row does not use yet. `shard_counts`
+    /// counts the row's shards per failure domain. `None` means that the caller must scan all disks.
     pub(crate) fn next(&self, shard_counts: &ShardCounts<'_>) -> Option<usize> {
-        let min_crowding = shard_counts.min_crowding_on_unused_nodes()?;
+        let min_crowding = shard_counts.min_crowding_on_unused_hosts()?;
         let mut disk_indexes = self
             .candidates
             .iter()

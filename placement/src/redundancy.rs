@@ -22,8 +22,8 @@ pub struct Redundancy {
     pub missing_count: usize,
     /// Number of shards that are not on the disk that their placement group assigns.
     pub misplaced_count: usize,
-    /// Number of further node failures that the stripe survives in the worst case. `None` if the
-    /// stripe is already unreadable.
+    /// Number of further node failures that the stripe survives in the worst case, or of host
+    /// failures if hosts are failure domains. `None` if the stripe is already unreadable.
     pub node_tolerance: Option<usize>,
 }
 
@@ -44,7 +44,7 @@ impl ClusterMap {
         let missing_count = shape.total_shard_count() - available_shard_disks.len();
         let shard_nodes = available_shard_disks
             .into_iter()
-            .filter_map(|disk| self.node_of(disk));
+            .filter_map(|disk| self.spread_domain_of(disk));
         Redundancy {
             missing_count,
             misplaced_count: row.overrides.len(),

@@ -1,12 +1,14 @@
 //! Chooses the shape of a cluster's new stripes from its number of nodes. A shape is k data shards
 //! plus 4 parity shards; a *wider* shape has more data shards.
+//!
+//! If hosts are failure domains, all nodes of a host count as one node here.
 
 use crate::map::{ClusterMap, DiskState, NodeState};
 use crate::redundancy::tolerance_with_even_spread;
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
-use tenfour_types::Shape;
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS, TOTAL_SHARDS};
+use tenfour_types::{NodeId, Shape};
 
 /// Default value of [`ClusterMap::target_node_tolerance`].
 pub const NODE_TOLERANCE_DEFAULT: u8 = 1;
@@ -59,7 +61,8 @@ impl ClusterMap {
     }
 
     /// Whether the *spread rule* applies: no node may get more than four shards of a new stripe, so
-    /// that the stripe survives the loss of any one node.
+    /// that the stripe survives the loss of any one node. If hosts are failure domains, the same
+    /// holds for hosts.
     ///
     /// It applies from three nodes on, however many of them are down or out. Below feature level 4
     /// it takes four nodes, because every stripe has 14 shards.
@@ -68,10 +71,12 @@ impl ClusterMap {
             0 => TOTAL_SHARDS.div_ceil(PARITY_SHARDS),
             _ => NODES_FOR_SPREAD_RULE,
         };
-        self.count_nodes_with_disks(min_node_count, |_| true) == min_node_count
+        let domain_of = |node_id| self.spread_domain_of_node(node_id);
+        self.count_domains_with_disks(min_node_count, domain_of, |_| true) == min_node_count
     }
 
-    /// Returns the widest allowed shape that keeps the spread rule on `usable_node_count` nodes.
+    /// Returns the widest allowed shape that keeps the spread rule on `usable_node_count` spread
+    /// domains.
     pub fn shape_for_usable_nodes(&self, usable_node_count: usize) -> Option<Shape> {
         let allowed_shapes = self.allowed_shapes();
         let shape = widest_shape_surviving_node_loss(usable_node_count)?.min(*allowed_shapes.end());
@@ -98,6 +103,7 @@ impl ClusterMap {
             .filter(|disk| disk.state == DiskState::Up)
             .map(|disk| disk.node)
             .filter(is_member)
+            .map(|node_id| self.spread_domain_of_node(node_id))
             .collect();
         tolerance_with_even_spread(working_nodes.len().min(TOTAL_SHARDS), self.shape())
     }
@@ -106,17 +112,19 @@ impl ClusterMap {
     /// is down or if all its disks have failed, because a temporary failure must not change the
     /// shape.
     fn count_member_nodes(&self, max_count: usize) -> usize {
-        self.count_nodes_with_disks(max_count, |state| state != NodeState::Out)
+        let domain_of = |node_id| self.spread_domain_of_node(node_id);
+        self.count_domains_with_disks(max_count, domain_of, |state| state != NodeState::Out)
     }
 
-    /// Counts, up to `max_count`, the nodes whose state is included and that are neither draining
-    /// nor waiting for admission.
-    fn count_nodes_with_disks(
+    /// Counts, up to `max_count`, the domains of the nodes whose state is included and that are
+    /// neither draining nor waiting for admission.
+    pub(crate) fn count_domains_with_disks(
         &self,
         max_count: usize,
+        domain_of: impl Fn(NodeId) -> NodeId,
         is_included: impl Fn(NodeState) -> bool,
     ) -> usize {
-        let mut member_nodes = BTreeSet::new();
+        let mut member_domains = BTreeSet::new();
         let mut nodes_with_poisoned_disk = BTreeSet::new();
         let mut nodes_with_inactive_disk = BTreeSet::new();
         for disk in self.disks.values() {
@@ -128,18 +136,19 @@ impl ClusterMap {
                 continue;
             }
             match disk.state {
-                DiskState::Up => member_nodes.insert(disk.node),
+                DiskState::Up => member_domains.insert(domain_of(disk.node)),
                 DiskState::Poisoned => nodes_with_poisoned_disk.insert(disk.node),
                 DiskState::Draining | DiskState::Held | DiskState::Out => {
                     nodes_with_inactive_disk.insert(disk.node)
                 }
             };
-            if member_nodes.len() == max_count {
+            if member_domains.len() == max_count {
                 return max_count;
             }
         }
-        member_nodes.extend(nodes_with_poisoned_disk.difference(&nodes_with_inactive_disk));
-        member_nodes.len().min(max_count)
+        let failed_nodes = nodes_with_poisoned_disk.difference(&nodes_with_inactive_disk);
+        member_domains.extend(failed_nodes.copied().map(domain_of));
+        member_domains.len().min(max_count)
     }
 }
 
@@ -149,7 +158,7 @@ mod tests {
     use crate::fixtures::{add_nodes, insert_node, sample_stripe};
     use crate::{Tolerance, moves_between, plan, reassign_lost_slots, rebalance};
     use tenfour_types::{
-        Digest, DiskId, NodeId, PlacementGroupId, PlacementOverride, ShardIndex, StripeRow, Wire,
+        Digest, DiskId, PlacementGroupId, PlacementOverride, ShardIndex, StripeRow, Wire,
     };
 
     fn add_node(map: &mut ClusterMap, node_id: u32, disk_count: u32) {

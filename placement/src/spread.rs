@@ -1,33 +1,39 @@
-//! Measures how widely a placement group (a row) is spread, by counting its shards per disk, node
-//! and rack.
+//! Measures how widely a placement group (a row) is spread, by counting its shards per disk, node,
+//! host and rack. Here a *host* is a spread domain: a single node, unless hosts are failure domains.
 //!
 //! The spread is most even when the sum of the squared shard counts is smallest. There is one such
-//! sum for nodes, one for racks and one for disks, and they are compared in that order.
+//! sum each for hosts, nodes, racks and disks, and they are compared in that order.
 //!
 //! Only single slot moves need to be checked: if none improves a row, the row is optimal. This
-//! holds because disks, nodes and racks nest, which makes the sums M-natural-convex (Murota,
-//! *Discrete Convex Analysis*, 2003).
+//! holds because the failure domains nest, which makes the sums M-natural-convex (Murota, *Discrete
+//! Convex Analysis*, 2003). If the nodes of a host name different racks, one of those counts for all.
 
 use crate::map::{ClusterMap, DiskState, NodeState};
 use std::collections::BTreeMap;
 use tenfour_types::DiskId;
 
-/// The disks that may hold placement group slots, and their nodes and racks. Disks, nodes and racks
-/// are each numbered consecutively from 0. A disk is *open* if it may get new slots.
+/// The disks that may hold placement group slots, and their nodes, hosts and racks. Each of these
+/// is numbered consecutively from 0. A disk is *open* if it may get new slots.
 pub(crate) struct FailureDomains {
     pub(crate) disks: Vec<IndexedDisk>,
     nodes: Vec<IndexedNode>,
-    /// Per rack, the number of nodes with open disks.
-    open_nodes_per_rack: Vec<u32>,
+    hosts: Vec<IndexedHost>,
+    /// Per rack, the number of hosts with open disks.
+    open_hosts_per_rack: Vec<u32>,
 }
 
-/// A node's rack and its open disks.
+struct IndexedHost {
+    rack_index: usize,
+    has_open_disk: bool,
+}
+
 struct IndexedNode {
+    host_index: usize,
     rack_index: usize,
     open_disk_indexes: Vec<usize>,
 }
 
-/// A disk, with the indexes of its node and rack.
+/// A disk, with the indexes of its node, host and rack.
 #[derive(Clone, Copy)]
 pub(crate) struct IndexedDisk {
     pub(crate) id: DiskId,
@@ -35,6 +41,7 @@ pub(crate) struct IndexedDisk {
     /// Whether the disk may get new slots.
     pub(crate) accepts_new_slots: bool,
     node_index: usize,
+    host_index: usize,
     rack_index: usize,
 }
 
@@ -71,19 +78,31 @@ impl FailureDomains {
     /// Builds the failure domains of the disks that `include_disk` selects, in disk id order.
     pub(crate) fn new(map: &ClusterMap, include_disk: impl Fn(DiskId) -> bool) -> Self {
         let mut node_index_by_id = BTreeMap::new();
+        let mut host_index_by_id = BTreeMap::new();
         let mut rack_index_by_name = BTreeMap::new();
         let mut disks = Vec::new();
         let mut nodes = Vec::new();
+        let mut hosts = Vec::new();
         for (&id, disk) in &map.disks {
             let Some(node) = map.nodes.get(&disk.node).filter(|_| include_disk(id)) else {
                 continue;
             };
-            let next_rack_index = rack_index_by_name.len();
-            let rack_index = *rack_index_by_name
-                .entry(node.rack.as_str())
-                .or_insert(next_rack_index);
+            let host_id = map.spread_domain_of_node(disk.node);
+            let host_index = *host_index_by_id.entry(host_id).or_insert_with(|| {
+                let next_rack_index = rack_index_by_name.len();
+                let rack_index = *rack_index_by_name
+                    .entry(node.rack.as_str())
+                    .or_insert(next_rack_index);
+                hosts.push(IndexedHost {
+                    rack_index,
+                    has_open_disk: false,
+                });
+                hosts.len() - 1
+            });
+            let rack_index = hosts[host_index].rack_index;
             let node_index = *node_index_by_id.entry(disk.node).or_insert_with(|| {
                 nodes.push(IndexedNode {
+                    host_index,
                     rack_index,
                     open_disk_indexes: Vec::new(),
                 });
@@ -93,32 +112,32 @@ impl FailureDomains {
             let accepts_new_slots = disk.state == DiskState::Up;
             if accepts_new_slots {
                 nodes[node_index].open_disk_indexes.push(disks.len());
+                hosts[host_index].has_open_disk = true;
             }
             disks.push(IndexedDisk {
                 id,
                 weight,
                 accepts_new_slots,
                 node_index,
+                host_index,
                 rack_index,
             });
         }
-        let mut open_nodes_per_rack = vec![0; rack_index_by_name.len()];
-        for node in nodes
-            .iter()
-            .filter(|node| !node.open_disk_indexes.is_empty())
-        {
-            open_nodes_per_rack[node.rack_index] += 1;
+        let mut open_hosts_per_rack = vec![0; rack_index_by_name.len()];
+        for host in hosts.iter().filter(|host| host.has_open_disk) {
+            open_hosts_per_rack[host.rack_index] += 1;
         }
         Self {
             disks,
             nodes,
-            open_nodes_per_rack,
+            hosts,
+            open_hosts_per_rack,
         }
     }
 
     /// Returns each rack's index and the indexes of its disks, in ascending order.
     pub(crate) fn disks_by_rack(&self) -> Vec<(usize, Vec<usize>)> {
-        let mut racks: Vec<_> = (0..self.open_nodes_per_rack.len())
+        let mut racks: Vec<_> = (0..self.open_hosts_per_rack.len())
             .map(|rack_index| (rack_index, Vec::new()))
             .collect();
         for (disk_index, disk) in self.disks.iter().enumerate() {
@@ -127,30 +146,27 @@ impl FailureDomains {
         racks
     }
 
-    fn has_open_disk(&self, node_index: usize) -> bool {
-        !self.nodes[node_index].open_disk_indexes.is_empty()
-    }
-
     /// Returns a disk's index in `disks`, or `None` if the disk is not included.
     pub(crate) fn disk_index_of(&self, id: DiskId) -> Option<usize> {
         self.disks.binary_search_by_key(&id, |disk| disk.id).ok()
     }
 }
 
-/// The number of shards that one placement group has on each disk, node and rack.
+/// The number of shards that one placement group has on each disk, node, host and rack.
 pub(crate) struct ShardCounts<'a> {
     domains: &'a FailureDomains,
     per_disk: Vec<u16>,
     per_node: Vec<u16>,
+    per_host: Vec<u16>,
     per_rack: Vec<u16>,
-    /// Per rack, the number of nodes that have open disks and no shard of the row.
-    unused_nodes_per_rack: Vec<u32>,
+    /// Per rack, the number of hosts that have open disks and no shard of the row.
+    unused_hosts_per_rack: Vec<u32>,
 }
 
-/// The cost of adding a shard to a disk. The three numbers count the placement group's shards that
-/// are already on the disk's node, in its rack, and on the disk itself. A lower cost gives a more
-/// even spread.
-pub(crate) type Crowding = (u16, u16, u16);
+/// The cost of adding a shard to a disk. The numbers count the placement group's shards that are
+/// already on the disk's host, on its node, in its rack, and on the disk itself. A lower cost gives a
+/// more even spread.
+pub(crate) type Crowding = (u16, u16, u16, u16);
 
 impl<'a> ShardCounts<'a> {
     pub(crate) fn new(domains: &'a FailureDomains) -> Self {
@@ -159,18 +175,20 @@ impl<'a> ShardCounts<'a> {
             domains,
             per_disk: zeros(domains.disks.len()),
             per_node: zeros(domains.nodes.len()),
-            per_rack: zeros(domains.open_nodes_per_rack.len()),
-            unused_nodes_per_rack: domains.open_nodes_per_rack.clone(),
+            per_host: zeros(domains.hosts.len()),
+            per_rack: zeros(domains.open_hosts_per_rack.len()),
+            unused_hosts_per_rack: domains.open_hosts_per_rack.clone(),
         }
     }
 
     pub(crate) fn add_shard(&mut self, disk_index: usize) {
         let disk = &self.domains.disks[disk_index];
-        if self.per_node[disk.node_index] == 0 && self.domains.has_open_disk(disk.node_index) {
-            self.unused_nodes_per_rack[disk.rack_index] -= 1;
+        if self.is_open_and_unused(disk.host_index) {
+            self.unused_hosts_per_rack[disk.rack_index] -= 1;
         }
         self.per_disk[disk_index] += 1;
         self.per_node[disk.node_index] += 1;
+        self.per_host[disk.host_index] += 1;
         self.per_rack[disk.rack_index] += 1;
     }
 
@@ -178,15 +196,21 @@ impl<'a> ShardCounts<'a> {
         let disk = &self.domains.disks[disk_index];
         self.per_disk[disk_index] -= 1;
         self.per_node[disk.node_index] -= 1;
+        self.per_host[disk.host_index] -= 1;
         self.per_rack[disk.rack_index] -= 1;
-        if self.per_node[disk.node_index] == 0 && self.domains.has_open_disk(disk.node_index) {
-            self.unused_nodes_per_rack[disk.rack_index] += 1;
+        if self.is_open_and_unused(disk.host_index) {
+            self.unused_hosts_per_rack[disk.rack_index] += 1;
         }
+    }
+
+    fn is_open_and_unused(&self, host_index: usize) -> bool {
+        self.per_host[host_index] == 0 && self.domains.hosts[host_index].has_open_disk
     }
 
     pub(crate) fn crowding(&self, disk_index: usize) -> Crowding {
         let disk = &self.domains.disks[disk_index];
         (
+            self.per_host[disk.host_index],
             self.per_node[disk.node_index],
             self.per_rack[disk.rack_index],
             self.per_disk[disk_index],
@@ -200,37 +224,37 @@ impl<'a> ShardCounts<'a> {
 
     /// Returns the lowest crowding of any open disk, or `None` if no disk is open.
     pub(crate) fn min_crowding(&self) -> Option<Crowding> {
-        self.min_crowding_on_unused_nodes()
+        self.min_crowding_on_unused_hosts()
             .or_else(|| self.least_crowded().map(|(crowding, _)| crowding))
     }
 
-    /// Like `min_crowding`, but considers only nodes that hold no shard of the row. Returns `None`
-    /// if every node with an open disk already holds a shard.
+    /// Like `min_crowding`, but considers only hosts that hold no shard of the row. Returns `None`
+    /// if every host with an open disk already holds a shard.
     ///
-    /// For speed, this scans racks instead of nodes. It stops at the first rack without shards,
+    /// For speed, this scans racks instead of hosts. It stops at the first rack without shards,
     /// which usually comes early because a row uses few racks.
-    pub(crate) fn min_crowding_on_unused_nodes(&self) -> Option<Crowding> {
+    pub(crate) fn min_crowding_on_unused_hosts(&self) -> Option<Crowding> {
         let mut min_rack_shards = None;
         for (&rack_shards, _) in self
             .per_rack
             .iter()
-            .zip(&self.unused_nodes_per_rack)
-            .filter(|(_, unused_node_count)| **unused_node_count > 0)
+            .zip(&self.unused_hosts_per_rack)
+            .filter(|(_, unused_host_count)| **unused_host_count > 0)
         {
             if rack_shards == 0 {
-                return Some((0, 0, 0));
+                return Some((0, 0, 0, 0));
             }
             min_rack_shards =
                 Some(min_rack_shards.map_or(rack_shards, |lowest: u16| lowest.min(rack_shards)));
         }
-        min_rack_shards.map(|rack_shards| (0, rack_shards, 0))
+        min_rack_shards.map(|rack_shards| (0, 0, rack_shards, 0))
     }
 
     /// Returns the lowest crowding and the open disks that have it, or `None` if no disk is open.
     ///
     /// For speed, finds the least crowded nodes first, and then compares only their disks. This is
-    /// valid because all disks of a node have the same node and rack counts. It saves time because
-    /// a map has about ten times as many disks as nodes.
+    /// valid because all disks of a node have the same host, node and rack counts. It saves time
+    /// because a map has about ten times as many disks as nodes.
     pub(crate) fn least_crowded(&self) -> Option<(Crowding, impl Iterator<Item = usize> + Clone)> {
         let open_nodes = self
             .domains
@@ -239,18 +263,21 @@ impl<'a> ShardCounts<'a> {
             .zip(&self.per_node)
             .filter(|(node, _)| !node.open_disk_indexes.is_empty());
         let counts_and_disks_per_node = open_nodes.map(|(node, &node_shards)| {
-            (
+            let counts = (
+                self.per_host[node.host_index],
                 node_shards,
                 self.per_rack[node.rack_index],
-                &node.open_disk_indexes,
-            )
+            );
+            (counts, &node.open_disk_indexes)
         });
-        let (node_shards, rack_shards, _) = counts_and_disks_per_node
+        let min_counts = counts_and_disks_per_node
             .clone()
-            .min_by_key(|&(node_shards, rack_shards, _)| (node_shards, rack_shards))?;
+            .map(|(counts, _)| counts)
+            .min()?;
+        let (host_shards, node_shards, rack_shards) = min_counts;
         let open_disks = counts_and_disks_per_node
-            .filter(move |entry| (entry.0, entry.1) == (node_shards, rack_shards))
-            .flat_map(|entry| entry.2);
+            .filter(move |(counts, _)| *counts == min_counts)
+            .flat_map(|(_, disk_indexes)| disk_indexes);
         let min_disk_shards = open_disks
             .clone()
             .map(|&disk_index| self.per_disk[disk_index])
@@ -259,7 +286,7 @@ impl<'a> ShardCounts<'a> {
             .copied()
             .filter(move |&disk_index| self.per_disk[disk_index] == min_disk_shards);
         Some((
-            (node_shards, rack_shards, min_disk_shards),
+            (host_shards, node_shards, rack_shards, min_disk_shards),
             least_crowded_disks,
         ))
     }
@@ -304,6 +331,12 @@ mod tests {
                     },
                 );
             }
+            // Every third node shares the host of the node before it.
+            let sharing_nodes = (2..node_count).step_by(3);
+            map.hosts.first_nodes = sharing_nodes
+                .map(|id| (NodeId(id), NodeId(id - 1)))
+                .collect();
+            map.hosts.are_failure_domains = node_count != 14;
             let domains = FailureDomains::for_in_service_disks(&map);
             for seed in 0..50 {
                 let mut shard_counts = ShardCounts::new(&domains);
@@ -325,7 +358,7 @@ mod tests {
                         "{node_count} nodes in {rack_count} racks"
                     );
                     assert_eq!(
-                        shard_counts.min_crowding_on_unused_nodes(),
+                        shard_counts.min_crowding_on_unused_hosts(),
                         Some(min_crowding).filter(|crowding| crowding.0 == 0)
                     );
                     let is_least_crowded = |disk_index: &usize| {

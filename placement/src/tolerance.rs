@@ -1,4 +1,4 @@
-//! Fault tolerance: how many nodes, and how many disks, a stripe or a whole cluster can lose.
+//! Fault tolerance: how many hosts, nodes or disks a stripe or a whole cluster can lose.
 
 use crate::map::{ClusterMap, PlacementGroup, Slot};
 use crate::redundancy::{MIN_TOLERANCE_WHEN_FULL, survivable_loss_count};
@@ -117,11 +117,7 @@ impl Tolerance {
 impl ClusterMap {
     /// The current tolerance of one stripe; `None` if it cannot be read.
     pub fn stripe_tolerance(&self, row: &StripeRow) -> Option<Tolerance> {
-        self.group_tolerance(
-            self.placement_group(row.group)?,
-            &row.overrides,
-            row.shape(),
-        )
+        self.tolerances(Self::node_of).of_stripe(row)
     }
 
     /// Returns the lowest current tolerance of any placement group. The result applies to stripes
@@ -131,12 +127,79 @@ impl ClusterMap {
     /// Returns `None` if such stripes are unreadable in some placement group, or if there are no
     /// placement groups.
     pub fn current_tolerance(&self, shape: Shape) -> Option<Tolerance> {
-        self.min_over_groups(|group| self.group_tolerance(group, &[], shape))
+        self.tolerances(Self::node_of).current(shape)
     }
 
     /// Returns the lowest tolerance that any placement group will have once all its disks are in
     /// service and no shards are moving between disks.
     pub fn planned_tolerance(&self, shape: Shape) -> Option<Tolerance> {
+        self.tolerances(Self::node_of).planned(shape)
+    }
+
+    /// Like [`Self::stripe_tolerance`], but returns the number of hosts that can be lost.
+    pub fn stripe_host_tolerance(&self, row: &StripeRow) -> Option<usize> {
+        Some(
+            self.tolerances(Self::host_of_disk)
+                .of_stripe(row)?
+                .node_losses,
+        )
+    }
+
+    /// Like [`Self::current_tolerance`], but returns the number of hosts that can be lost.
+    pub fn current_host_tolerance(&self, shape: Shape) -> Option<usize> {
+        Some(
+            self.tolerances(Self::host_of_disk)
+                .current(shape)?
+                .node_losses,
+        )
+    }
+
+    /// Like [`Self::planned_tolerance`], but returns the number of hosts that can be lost.
+    pub fn planned_host_tolerance(&self, shape: Shape) -> Option<usize> {
+        Some(
+            self.tolerances(Self::host_of_disk)
+                .planned(shape)?
+                .node_losses,
+        )
+    }
+
+    /// Whether stripes of the cluster's shape now survive as many losses as intended.
+    pub fn has_intended_tolerance(&self) -> bool {
+        self.tolerances(Self::spread_domain_of)
+            .current(self.shape())
+            .is_some_and(|tolerance| tolerance.node_losses >= self.intended_node_tolerance())
+    }
+
+    fn tolerances(&self, domain_of: DomainOf) -> DomainTolerances<'_> {
+        DomainTolerances {
+            map: self,
+            domain_of,
+        }
+    }
+}
+
+type DomainOf = fn(&ClusterMap, DiskId) -> Option<NodeId>;
+
+/// Computes tolerances whose `node_losses` count the failure domains that `domain_of` returns.
+struct DomainTolerances<'a> {
+    map: &'a ClusterMap,
+    domain_of: DomainOf,
+}
+
+impl DomainTolerances<'_> {
+    fn of_stripe(&self, row: &StripeRow) -> Option<Tolerance> {
+        self.group_tolerance(
+            self.map.placement_group(row.group)?,
+            &row.overrides,
+            row.shape(),
+        )
+    }
+
+    fn current(&self, shape: Shape) -> Option<Tolerance> {
+        self.min_over_groups(|group| self.group_tolerance(group, &[], shape))
+    }
+
+    fn planned(&self, shape: Shape) -> Option<Tolerance> {
         self.min_over_groups(|group| {
             self.tolerance_for_disks(shape.shards().map(|index| group.slot(index).disk), shape)
         })
@@ -146,7 +209,8 @@ impl ClusterMap {
         &self,
         tolerance_of_group: impl Fn(&PlacementGroup) -> Option<Tolerance>,
     ) -> Option<Tolerance> {
-        self.groups
+        self.map
+            .groups
             .iter()
             .map(tolerance_of_group)
             .reduce(|a, b| Some(a?.min_with(b?)))?
@@ -169,7 +233,7 @@ impl ClusterMap {
                         .find(|shard_override| shard_override.index == index)
                     {
                         Some(shard_override) => {
-                            Some(shard_override.disk).filter(|disk| self.is_usable(*disk))
+                            Some(shard_override.disk).filter(|disk| self.map.is_usable(*disk))
                         }
                         None => disk_of_slot(group.slot(index)),
                     }
@@ -178,13 +242,15 @@ impl ClusterMap {
             )
         };
         let old_stripe_tolerance =
-            tolerance_with_slot_disks(&|slot| self.disk_counted_for_redundancy(slot))?;
+            tolerance_with_slot_disks(&|slot| self.map.disk_counted_for_redundancy(slot))?;
         if group.slots.iter().all(|slot| slot.sources.is_empty()) {
             return Some(old_stripe_tolerance);
         }
         Some(
             old_stripe_tolerance.min_with(tolerance_with_slot_disks(&|slot| {
-                self.disk_counted_for_redundancy(slot).map(|_| slot.disk)
+                self.map
+                    .disk_counted_for_redundancy(slot)
+                    .map(|_| slot.disk)
             })?),
         )
     }
@@ -195,7 +261,7 @@ impl ClusterMap {
         shape: Shape,
     ) -> Option<Tolerance> {
         let shard_locations: Vec<_> = disks
-            .filter_map(|disk| Some((self.node_of(disk)?, disk)))
+            .filter_map(|disk| Some(((self.domain_of)(self.map, disk)?, disk)))
             .collect();
         Tolerance::for_shards(&shard_locations, shape)
     }

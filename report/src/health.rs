@@ -76,14 +76,15 @@ pub fn has_unreadable_placement_group(map: &ClusterMap, widest_shape: Shape) -> 
 }
 
 /// Returns how many node failures a stripe of this shape will tolerate in the worst placement
-/// group. Assumes that rebalancing has finished and that all nodes are up.
+/// group, or how many host failures if hosts are failure domains. Assumes that rebalancing has
+/// finished and that all nodes are up.
 pub fn planned_node_tolerance(map: &ClusterMap, shape: Shape) -> Option<usize> {
     let rebalanced_groups = rebalance(&map.groups, map);
     let group_tolerance = |group: &PlacementGroup| {
         node_tolerance(
             shape
                 .shards()
-                .filter_map(|shard_index| map.node_of(group.slot(shard_index).disk)),
+                .filter_map(|shard_index| map.spread_domain_of(group.slot(shard_index).disk)),
             shape,
         )
     };

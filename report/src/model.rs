@@ -5,6 +5,9 @@
 //! recent heartbeat counts as down even before the failure detector marks it down. A metadata Raft
 //! group counts as available only after it has served a linearizable read.
 
+mod hosts;
+
+use crate::backups::KeptBackups;
 use crate::health::{effective_map, find_silent_nodes};
 use crate::imports::{self, ImportStatus};
 use crate::links::tolerance_through_gateways;
@@ -95,6 +98,9 @@ pub struct ClusterHealth {
     /// How many more node or disk failures the cluster can tolerate. `None` if some objects cannot
     /// be read, or if there are no placement groups.
     pub tolerance: Option<Tolerance>,
+    /// How many more host failures the placement groups can tolerate. `None` unless nodes share
+    /// hosts. Use [`Self::tolerated_host_losses`], which also considers stripes and replicas.
+    pub group_host_tolerance: Option<usize>,
     /// Status of the metadata replicas.
     pub metadata_status: MetadataStatus,
     /// Metadata groups that did not serve a read before the timeout.
@@ -104,6 +110,8 @@ pub struct ClusterHealth {
     /// The replication queue of each replicated bucket; `None` if the queues could not be read.
     pub replication: Option<ReplicationByBucket>,
     pub imports: Vec<ImportStatus>,
+    /// Number of retained metadata backups that cannot be restored.
+    pub unrestorable_backup_count: usize,
 }
 
 impl ClusterHealth {
@@ -149,6 +157,11 @@ impl ClusterHealth {
             health.imports = timeout(limits.response_timeout, imports::fetch_statuses(metadata))
                 .await
                 .unwrap_or_default();
+            let backups = timeout(
+                limits.response_timeout,
+                KeptBackups::fetch_or_empty(metadata),
+            );
+            health.unrestorable_backup_count = backups.await.unwrap_or_default().unrestorable_count;
             let mut available_groups = Vec::new();
             for (group, is_responsive) in groups.into_iter().zip(is_responsive_by_group) {
                 let group_list = if is_responsive {
@@ -192,6 +205,7 @@ impl ClusterHealth {
         let shapes = ShapesInUse::assume_none_wider(&status.map);
         Self {
             tolerance: None,
+            group_host_tolerance: None,
             shapes,
             stripe_redundancy: StripeRedundancy {
                 has_scanned_all_misplaced: true,
@@ -202,6 +216,7 @@ impl ClusterHealth {
             event_backlogs: BTreeMap::new(),
             replication: Some(ReplicationByBucket::new()),
             imports: Vec::new(),
+            unrestorable_backup_count: 0,
             status,
             silent_node_ids,
             effective_map: map,
@@ -218,6 +233,7 @@ impl ClusterHealth {
         let tolerance = map.current_tolerance(shapes.widest);
         Self {
             tolerance: tolerance.map(|lowest| lowest.min_with(gateway_tolerance.unwrap_or(lowest))),
+            group_host_tolerance: hosts::group_tolerance(&self.status.links, map, shapes.widest),
             shapes,
             ..self
         }
@@ -238,10 +254,14 @@ impl ClusterHealth {
         }
     }
 
-    /// How many more machines may be lost, as `status --check` counts them. `None` if some objects
-    /// cannot be read.
+    /// How many more machines may be lost, as `status --check` counts them: hosts, or nodes if all
+    /// are on a single host. `None` if some objects cannot be read.
     pub fn tolerated_machine_losses(&self) -> Option<usize> {
-        self.tolerance.map(|tolerance| tolerance.node_losses)
+        if self.is_single_host() {
+            self.tolerance.map(|tolerance| tolerance.node_losses)
+        } else {
+            self.tolerated_host_losses()
+        }
     }
 
     /// Whether a node is suspected to be down: it is up in the map, but its heartbeats are overdue.

@@ -70,6 +70,7 @@ impl ShapesInUse {
     pub fn to_text(&self, map: &ClusterMap) -> String {
         let shape = self.current;
         let node_tolerance = map.intended_node_tolerance();
+        let domain_noun = map.spread_domain_noun();
         let plural_suffix = if node_tolerance == 1 { "" } else { "s" };
         let wider_stripes_text = match self.wider_stripe_count {
             Some(0) => String::new(),
@@ -79,7 +80,7 @@ impl ShapesInUse {
             None => "; the shapes of older stripes are not known yet".to_owned(),
         };
         format!(
-            "stripe shape: {shape}, to survive the loss of {node_tolerance} node{plural_suffix}{wider_stripes_text}"
+            "stripe shape: {shape}, to survive the loss of {node_tolerance} {domain_noun}{plural_suffix}{wider_stripes_text}"
         )
     }
 

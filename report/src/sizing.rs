@@ -1,6 +1,6 @@
 //! Warnings for a new cluster that is too small to survive a failure.
 
-use tenfour_placement::Tolerance;
+use tenfour_placement::{ClusterMap, Tolerance};
 use tenfour_types::level::{Level, SHORTENED_STRIPES_LEVEL};
 
 /// Returns a warning if the cluster cannot survive the loss of a host, and another if it cannot
@@ -35,6 +35,15 @@ pub fn fault_tolerance_warnings(
         ));
     }
     warnings
+}
+
+/// Returns a warning if the nodes are on several hosts, but on too few to survive the loss of one.
+pub fn shared_hosts_warning(map: &ClusterMap) -> Option<String> {
+    (map.has_shared_hosts() && map.host_count() > 1 && !map.has_enough_hosts()).then(|| {
+        "warning: this cluster does not survive the loss of a host. Nodes that share hosts must be \
+         on at least three."
+            .to_owned()
+    })
 }
 
 #[cfg(test)]

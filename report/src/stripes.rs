@@ -138,6 +138,8 @@ pub struct StripeRedundancy {
     pub unreadable_count: u64,
     /// The lowest fault tolerance among the degraded stripes that are readable.
     pub worst_tolerance: Option<Tolerance>,
+    /// Like `worst_tolerance`, for hosts. `None` unless nodes share hosts.
+    pub worst_host_tolerance: Option<usize>,
     /// Whether the loss of one rack would make some degraded stripe unreadable.
     pub has_stripe_dependent_on_rack: bool,
     /// Whether all stripes with misplaced shards were scanned. If not, the cluster's fault
@@ -199,6 +201,11 @@ impl StripeRedundancy {
                 .into_iter()
                 .chain(misplaced_scan.worst_tolerance)
                 .reduce(Tolerance::min_with),
+            worst_host_tolerance: full_scan
+                .worst_host_tolerance
+                .into_iter()
+                .chain(misplaced_scan.worst_host_tolerance)
+                .min(),
             ..misplaced_scan
         }
     }
@@ -247,6 +254,10 @@ impl StripeRedundancy {
         self.degraded_count += 1;
         self.has_stripe_dependent_on_rack =
             self.has_stripe_dependent_on_rack || !map.survives_rack_loss(row);
+        if map.has_shared_hosts() {
+            let tolerances = map.stripe_host_tolerance(row).into_iter();
+            self.worst_host_tolerance = tolerances.chain(self.worst_host_tolerance).min();
+        }
         match map.stripe_tolerance(row) {
             None => self.unreadable_count += 1,
             Some(tolerance) => {
@@ -304,6 +315,7 @@ mod tests {
                 StripeRedundancy {
                     scanned_count: Some(9),
                     has_stripe_dependent_on_rack: false,
+                    worst_host_tolerance: None,
                     degraded_count,
                     unreadable_count,
                     worst_tolerance: worst_node_tolerance.map(|node_losses| Tolerance {

@@ -23,6 +23,10 @@ pub struct NodeFile {
     /// The node's rack, which is its failure domain.
     #[serde(default = "defaults::rack")]
     pub rack: String,
+    /// Name of the machine that the node runs on. Nodes with the same name are lost together. By
+    /// default, nodes share a host if they run on the same kernel.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub physical_host: Option<String>,
     /// Transport for shard data: `auto`, `verbs` (RDMA), `shm` (shared memory) or `tcp`. Entries of
     /// `listen` that this transport cannot use are ignored.
     #[serde(default = "defaults::fabric")]
@@ -200,6 +204,10 @@ pub struct MetaFile {
     /// The rack of this replica's host. `tenfour status` needs it to tell whether a rack may be lost.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rack: Option<String>,
+    /// Name of the machine that the replica runs on, as for nodes. `tenfour status` warns if one
+    /// host has the majority of the replicas.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub physical_host: Option<String>,
     /// Number of Raft groups that hold object metadata. Group 0, which holds the cluster
     /// configuration, is not counted.
     #[serde(default = "defaults::index_groups")]

@@ -188,6 +188,7 @@ pub(super) fn build_server_config(
         gateway_out_after: duration_unless_zero(meta_file.gateway_out_after_ms),
         log_archive_bytes: meta_file.log_archive.0,
         rack: meta_file.rack.clone(),
+        host: Some(super::host::identify(meta_file.physical_host.as_deref())),
         ..MetadataServerConfig::new(
             meta_file.id,
             cluster_id,

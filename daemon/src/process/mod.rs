@@ -2,6 +2,7 @@
 //! orderly shutdown.
 
 mod caught_up;
+mod claim;
 mod client_endpoints;
 pub mod codec;
 pub mod console;
@@ -11,6 +12,7 @@ mod disk_ids;
 mod disks;
 mod duplicate_id;
 pub mod gateway;
+mod host;
 mod logging;
 pub mod meta;
 mod monitoring;

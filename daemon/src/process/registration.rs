@@ -7,6 +7,7 @@
 //! up.
 
 use super::disks::ConfiguredDisk;
+use super::host;
 use super::waiting::retry_until_response;
 use crate::config::NodeFile;
 use anyhow::{Context, Result, bail};
@@ -19,12 +20,15 @@ use tenfour_placement::ClusterMap;
 use tenfour_rdma::{AdvertisedEndpoint, Endpoint, reachable_addresses};
 use tenfour_types::level::HOST_NAMES_LEVEL;
 use tenfour_types::{DiskId, Epoch, Level, NodeId};
+use tokio::task::JoinSet;
 
 /// The node's most recent registration.
 #[derive(Default)]
 pub(super) struct NodeRegistration {
     disk_ids: BTreeSet<DiskId>,
     map_epoch: Option<Epoch>,
+    /// Keeps the node's host recorded, from the first registration until this value is dropped.
+    host_reporter: JoinSet<()>,
 }
 
 impl NodeRegistration {
@@ -55,8 +59,16 @@ impl NodeRegistration {
         if is_up_to_date || node.is_waiting_for_first_disk() {
             return Ok(());
         }
+        let node_id = NodeId(node_file.id);
+        let host = host::identify(node_file.physical_host.as_deref());
+        if !map.nodes.contains_key(&node_id) {
+            // Otherwise slots could be planned as if the new node had a host of its own.
+            retry_until_response(|| host::report(metadata, node_id, &host))
+                .await
+                .context("failed to register the node's host")?;
+        }
         let command = ClusterCommand::RegisterNode {
-            node: NodeId(node_file.id),
+            node: node_id,
             endpoints: advertised_endpoints(node.endpoints(), metadata.level()).await?,
             rack: node_file.rack.clone(),
             disks: disks_to_register
@@ -73,6 +85,10 @@ impl NodeRegistration {
             Err(error) => bail!("the cluster rejected this node's registration: {error}"),
         }
         self.disk_ids = disks_to_register.iter().map(|disk| disk.id).collect();
+        if self.host_reporter.is_empty() {
+            self.host_reporter
+                .spawn(host::keep_reported(metadata.clone(), node_id, host));
+        }
         Ok(())
     }
 }

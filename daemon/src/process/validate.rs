@@ -4,7 +4,7 @@
 //! Options can be validated on any machine. Keys, certificates, disks and addresses can be checked
 //! only on the process's own host.
 
-use super::{codec, disks, gateway, meta, node};
+use super::{codec, disks, gateway, host, meta, node};
 use crate::config::limits::Machine;
 use crate::config::{
     AuditSection, ClusterSection, EventsSection, GatewayFile, LogOptions, MetaFile, NodeFile,
@@ -128,6 +128,7 @@ fn require_local_addresses(addresses: &[HostPort]) -> Result<()> {
 impl Validate for MetaFile {
     fn validate_options(&self) -> Result<()> {
         validate_common_options(&self.cluster, self)?;
+        host::validate_option(self.physical_host.as_deref())?;
         let peers = meta::parse_peers(self)?;
         meta::validate_timeouts(self)?;
         ensure!(self.id > 0, "`id` must be at least 1");
@@ -163,6 +164,7 @@ impl Validate for MetaFile {
 impl Validate for NodeFile {
     fn validate_options(&self) -> Result<()> {
         validate_common_options(&self.cluster, self)?;
+        host::validate_option(self.physical_host.as_deref())?;
         self.fabric.parse::<Fabric>()?;
         ensure!(
             !self.listen.is_empty(),

@@ -5,6 +5,7 @@
 //! A stripe is spread over as many nodes as possible. From three nodes on, one limit applies to
 //! unreachable, slow and full disks alike: the [spread rule](ClusterMap::has_spread_rule). If too
 //! few nodes are usable for the cluster's shape, the stripe gets a narrower one ([`write_shape`]).
+//! If hosts are failure domains, all nodes of a host count as one node for these limits.
 //!
 //! In a smaller cluster, only full disks have a limit, [`Tolerance::required_when_full`].
 //!
@@ -58,9 +59,9 @@ impl ShardLimits {
         if used_disks.len() < self.per_disk {
             return true;
         }
-        let node = map.node_of(disk);
-        let on_same_node = || used_disks.iter().filter(|used| map.node_of(**used) == node);
-        on_same_node().count() < self.per_node
+        let domain = map.spread_domain_of(disk);
+        let is_in_same_domain = |used: &&DiskId| map.spread_domain_of(**used) == domain;
+        used_disks.iter().filter(is_in_same_domain).count() < self.per_node
             && used_disks.iter().filter(|used| **used == disk).count() < self.per_disk
     }
 }
@@ -190,7 +191,7 @@ impl<'a> UnavailableDisks<'a> {
         if disk_counts_by_node.len() < Tolerance::NODES_FOR_ANY_MIN_TOLERANCE {
             let is_on_responsive_node = |disk| {
                 self.map
-                    .node_of(disk)
+                    .spread_domain_of(disk)
                     .is_some_and(|node| disk_counts_by_node.contains_key(&node))
             };
             disk_counts_by_node = self.count_disks_per_node(is_on_responsive_node);
@@ -225,7 +226,8 @@ impl<'a> UnavailableDisks<'a> {
                 && !self.is_out_of_service(*disk_id)
                 && predicate(*disk_id)
             {
-                *disk_counts_by_node.entry(disk.node).or_default() += 1;
+                let domain = self.map.spread_domain_of_node(disk.node);
+                *disk_counts_by_node.entry(domain).or_default() += 1;
             }
             if disk_counts_by_node.len() == Tolerance::NODES_FOR_ANY_MIN_TOLERANCE {
                 break;
@@ -312,16 +314,20 @@ impl<'a> UnavailableDisks<'a> {
                 format!("{count} {unit}s")
             }
         };
+        let domain_noun = self.map.spread_domain_noun();
         let risk_prefix = "a new object would not survive the loss of";
         let reason = match (node_loss_count, disk_loss_count) {
             (_, 0) => "there is no space for a new object".to_owned(),
             (0, _) => format!("{risk_prefix} {}", format_count(disk_loss_count, "disk")),
             _ if node_loss_count == disk_loss_count => {
-                format!("{risk_prefix} {}", format_count(node_loss_count, "node"))
+                format!(
+                    "{risk_prefix} {}",
+                    format_count(node_loss_count, domain_noun)
+                )
             }
             _ => format!(
                 "{risk_prefix} {}, or of {}",
-                format_count(node_loss_count, "node"),
+                format_count(node_loss_count, domain_noun),
                 format_count(disk_loss_count, "disk")
             ),
         };
@@ -334,7 +340,40 @@ impl<'a> UnavailableDisks<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tenfour_placement::fixtures::insert_node;
+    use tenfour_placement::fixtures::{add_nodes, insert_node};
+
+    #[test]
+    fn spread_rule_and_shape_count_hosts_if_they_are_failure_domains() {
+        let mut map = ClusterMap {
+            target_node_tolerance: 1,
+            ..ClusterMap::default()
+        };
+        add_nodes(&mut map, 0..6);
+        map.hosts.first_nodes = [1, 3, 5].map(|id| (NodeId(id), NodeId(id - 1))).into();
+        let data_shard_counts = |map: &ClusterMap| {
+            [6, 5, 4, 2].map(|connected_node_count| {
+                let disks = UnavailableDisks {
+                    map,
+                    reject_reasons: BTreeMap::new(),
+                    health_view: HealthView::all_connected(connected_node_count),
+                    avoids_degraded_disks: false,
+                    min_tolerance_cap: Tolerance::MAX,
+                    has_spread_rule: map.has_spread_rule(),
+                };
+                disks
+                    .widest_usable_shape()
+                    .map_or(0, Shape::data_shard_count)
+            })
+        };
+        let allows_fifth_shard_on_host = |map: &ClusterMap| {
+            ShardLimits::SPREAD_RULE.allows(map, &[0, 0, 1, 1].map(DiskId), DiskId(1))
+        };
+        assert_eq!(data_shard_counts(&map), [10, 10, 10, 4]);
+        assert!(allows_fifth_shard_on_host(&map));
+        map.hosts.are_failure_domains = true;
+        assert_eq!(data_shard_counts(&map), [8, 8, 4, 0]);
+        assert!(!allows_fifth_shard_on_host(&map));
+    }
 
     #[test]
     fn reconnected_node_does_not_raise_tolerance_required_of_running_write() {

@@ -380,8 +380,6 @@ impl Gateway {
 /// Repair also needs the bandwidth.
 fn is_cluster_stable(map: &ClusterMap) -> bool {
     map.nodes.values().all(|node| node.state == NodeState::Up)
-        && map
-            .current_tolerance(map.shape())
-            .is_some_and(|tolerance| tolerance.node_losses >= map.intended_node_tolerance())
+        && map.has_intended_tolerance()
         && map.healthy_group_count() == map.groups.len()
 }

@@ -41,9 +41,8 @@ impl<T> Default for DeltaChain<T> {
 impl DeltaHistory {
     /// Records a map change. Does nothing if the epoch is unchanged.
     pub(super) fn record_map_change(&mut self, old_map: &ClusterMap, new_map: &ClusterMap) {
-        if old_map.target_node_tolerance != new_map.target_node_tolerance {
-            // A delta cannot express a change of `target_node_tolerance`, so clients fetch the
-            // whole map.
+        if !MapDelta::can_express(old_map, new_map) {
+            // Clients fetch the whole map.
             self.map_deltas = DeltaChain::default();
         } else if old_map.epoch != new_map.epoch {
             let delta = MapDelta::between(old_map, new_map);

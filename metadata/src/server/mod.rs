@@ -44,7 +44,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use tenfour_metadata_client::api::cluster::GroupLocations;
+use tenfour_metadata_client::api::cluster::{GroupLocations, HostIdentity};
 use tenfour_metadata_client::api::{ClusterCommand, ClusterEnvelope, User};
 use tenfour_metadata_client::net::{Hello, LocalIdentity as LinkIdentity};
 use tenfour_metadata_client::{Metadata, MetadataClientOptions};
@@ -118,6 +118,8 @@ pub struct MetadataServerConfig {
     pub log_archive_bytes: u64,
     /// The rack of this replica's host, for the health model.
     pub rack: Option<String>,
+    /// This replica's host, for the health model.
+    pub host: Option<HostIdentity>,
     /// Builds the response for machines that present a join token. With `None`, join requests are
     /// rejected.
     pub join_handler: Option<JoinHandler>,
@@ -158,6 +160,7 @@ impl MetadataServerConfig {
             log_retained_entries: 2_000,
             log_archive_bytes: LOG_ARCHIVE_BYTES_DEFAULT,
             rack: None,
+            host: None,
             join_handler: None,
         }
     }

@@ -6,6 +6,7 @@ use crate::raft_types::Replica;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+use tenfour_metadata_client::api::cluster::HostIdentity;
 use tenfour_metadata_client::api::links::ReplicaReport;
 use tenfour_metadata_client::net::{Connection, FrameKind, Link};
 use tenfour_types::level::LINK_PROBES_LEVEL;
@@ -57,7 +58,8 @@ pub(super) async fn probe_peers(core: Arc<ReplicaCore>) {
 }
 
 enum ProbeResult {
-    Report(ReplicaReport),
+    /// Releases before feature level 6 do not send their host.
+    Report(ReplicaReport, Option<HostIdentity>),
     /// The peer runs a release without probes.
     Unsupported,
     Failed,
@@ -73,13 +75,14 @@ async fn probe_peer(core: Arc<ReplicaCore>, peer_id: u64, link: Arc<Link>) {
         let is_large =
             is_retry || (probe_number == PROBES_PER_LARGE_PROBE && small_failure_count == 0);
         match probe(&link, &mut connection, is_large).await {
-            ProbeResult::Report(report) => {
+            ProbeResult::Report(report, host) => {
                 small_failure_count = 0;
                 if is_large {
                     large_failure_count = 0;
                 }
                 if large_failure_count < FAILURES_MAX {
                     reachability.record_report(peer_id, report);
+                    reachability.set_host(peer_id, host);
                 }
             }
             ProbeResult::Unsupported => {
@@ -128,9 +131,9 @@ async fn probe(
         .await
         .ok()
         .filter(|frame| frame.kind == FrameKind::Success);
-    let Some(report) = response.and_then(|frame| frame.decode_extensible()) else {
+    let Some((report, host)) = response.and_then(|frame| frame.decode_extensible()) else {
         return ProbeResult::Failed;
     };
     *open_connection = Some(connection);
-    ProbeResult::Report(report)
+    ProbeResult::Report(report, host)
 }

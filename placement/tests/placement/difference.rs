@@ -65,7 +65,7 @@ fn any_map() -> impl Strategy<Value = ClusterMap> {
             nodes,
             disks,
             groups,
-            target_node_tolerance: 0,
+            ..ClusterMap::default()
         })
 }
 

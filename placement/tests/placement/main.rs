@@ -2,4 +2,5 @@
 
 mod difference;
 mod growth;
+mod hosts;
 mod properties;

@@ -1,5 +1,5 @@
-//! The finding that every verdict has: which nodes and disks are in service, and how many more may
-//! be lost.
+//! The finding that every verdict has: which nodes and disks are in service, and how many more
+//! hosts, nodes or disks may be lost.
 
 use super::{Finding, Severity, join_with_commas, nodes_marked_out};
 use crate::disks::describe_offline_disks;
@@ -62,6 +62,7 @@ pub(super) fn check_nodes(health: &ClusterHealth) -> Finding {
         }
         Some(_) => Severity::Ok,
     };
+    let severity = severity.max(rate_host_tolerance(health));
     let active_node_count = active_node_ids.len();
     let availability_text = match (&down_node_ids[..], offline_disk_count, &out_node_ids[..]) {
         ([], 0, []) if has_broken_gateway_link => {
@@ -104,6 +105,9 @@ pub(super) fn check_nodes(health: &ClusterHealth) -> Finding {
             "some objects cannot be read: too few of their shards are available".to_owned()
         }
         None => "some objects cannot be read until the missing nodes or disks return".to_owned(),
+        Some(current_tolerance) if current_tolerance.node_losses > 0 && health.counts_hosts() => {
+            describe_host_tolerance(health, *current_tolerance, are_all_in_service)
+        }
         Some(current_tolerance) => {
             describe_tolerance(*current_tolerance, planned_tolerance, are_all_in_service)
         }
@@ -126,18 +130,50 @@ pub(super) fn check_nodes(health: &ClusterHealth) -> Finding {
     )
 }
 
+fn rate_host_tolerance(health: &ClusterHealth) -> Severity {
+    if !health.counts_hosts() {
+        return Severity::Ok;
+    }
+    let planned_losses = health
+        .status
+        .map
+        .planned_host_tolerance(health.shapes.widest);
+    match health.tolerated_host_losses() {
+        Some(0) if health.describe_host_dependence().is_some() => Severity::Warning,
+        None | Some(0) => Severity::Critical,
+        current_losses if current_losses < planned_losses => Severity::Warning,
+        Some(_) => Severity::Ok,
+    }
+}
+
+fn describe_host_tolerance(
+    health: &ClusterHealth,
+    tolerance: Tolerance,
+    are_all_in_service: bool,
+) -> String {
+    let nodes = format_any_count(tolerance.node_losses, "node", are_all_in_service);
+    let disks = format_any_count(tolerance.disk_losses, "disk", are_all_in_service);
+    if let Some(host_count @ 1..) = health.tolerated_host_losses() {
+        let hosts = format_any_count(host_count, "host", are_all_in_service);
+        return format!("the cluster can tolerate losing {hosts}, {nodes} or {disks}");
+    }
+    let reason = health.describe_host_dependence();
+    let reason = reason.map_or_else(String::new, |reason| format!(": {reason}"));
+    format!("the cluster cannot tolerate the loss of a host, only of {nodes} or {disks}{reason}")
+}
+
+fn format_any_count(count: usize, component_name: &str, are_all_in_service: bool) -> String {
+    let more_suffix = if are_all_in_service { "" } else { " more" };
+    let plural_suffix = if count == 1 { "" } else { "s" };
+    format!("any {count}{more_suffix} {component_name}{plural_suffix}")
+}
+
 fn describe_tolerance(
     current_tolerance: Tolerance,
     planned_tolerance: Tolerance,
     are_all_in_service: bool,
 ) -> String {
     let more_suffix = if are_all_in_service { "" } else { " more" };
-    let format_any_count = |count, component_name| {
-        format!(
-            "any {count}{more_suffix} {component_name}{}",
-            if count == 1 { "" } else { "s" }
-        )
-    };
     match (current_tolerance.node_losses, current_tolerance.disk_losses) {
         (0, 0) if are_all_in_service && planned_tolerance.disk_losses == 0 => {
             "the cluster cannot tolerate a node or disk failure".to_owned()
@@ -145,15 +181,15 @@ fn describe_tolerance(
         (0, 0) => "the cluster cannot tolerate another node or disk failure".to_owned(),
         (0, disk_count) => format!(
             "the cluster can tolerate losing {}, but not a whole node",
-            format_any_count(disk_count, "disk")
+            format_any_count(disk_count, "disk", are_all_in_service)
         ),
         (node_count, disk_count) if node_count == disk_count => {
             format!("the cluster can tolerate losing any {node_count}{more_suffix}")
         }
         (node_count, disk_count) => format!(
             "the cluster can tolerate losing {} or {}",
-            format_any_count(node_count, "node"),
-            format_any_count(disk_count, "disk")
+            format_any_count(node_count, "node", are_all_in_service),
+            format_any_count(disk_count, "disk", are_all_in_service)
         ),
     }
 }

@@ -114,6 +114,7 @@ pub async fn run(session: &Session, requested_count: Option<u32>) -> Result<()> 
         feature_level,
     )
     .iter()
+    .chain(&sizing::shared_hosts_warning(&map))
     .for_each(|warning| session.send_notice(warning.as_str()));
     Ok(())
 }

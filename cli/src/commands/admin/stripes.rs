@@ -42,8 +42,9 @@ pub async fn run(session: &Session, arguments: StripesArguments) -> Result<()> {
         node_losses if node_losses > map.intended_node_tolerance() => {
             outln!(
                 session,
-                "tolerating {node_losses} node failures requires at least {} nodes",
-                node_losses + 1
+                "tolerating {node_losses} {noun} failures requires at least {} {noun}s",
+                node_losses + 1,
+                noun = map.spread_domain_noun()
             );
         }
         _ => {}

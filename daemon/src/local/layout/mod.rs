@@ -352,6 +352,7 @@ impl ClusterLayout {
             cluster: self.cluster_section(),
             id: replica_id,
             rack: None,
+            physical_host: None,
             listen: peers
                 .get(&replica_id)
                 .cloned()
@@ -448,6 +449,7 @@ impl ClusterLayout {
             cluster: self.cluster_section(),
             id: node_id,
             rack: defaults::rack(),
+            physical_host: None,
             fabric: self.options.fabric.fabric.to_string(),
             listen: listen_endpoints,
             disks: vec![DiskSection {

@@ -1,13 +1,14 @@
 //! Tests the spread rule: in a cluster of three nodes or more, every acknowledged object survives the
-//! loss of any one more node, whether other nodes are dead, stalled or full.
+//! loss of any one more node, whether other nodes are dead, stalled or full. The same holds for hosts.
 
 use crate::support::harness::{Cluster, assert_reads_back, pseudo_random_bytes, put};
 use futures::future::join_all;
 use std::time::Duration;
 use tenfour_gateway::Gateway;
+use tenfour_metadata_client::api::cluster::{ClusterCommand, HostIdentity, RebalanceRate};
 use tenfour_node::disk::Faults;
 use tenfour_ops::transfer::WriteError;
-use tenfour_types::{Shape, StripeRow};
+use tenfour_types::{NodeId, Shape, StripeRow};
 use tokio::time::{sleep, timeout};
 
 const MIB: usize = 1 << 20;
@@ -79,6 +80,51 @@ async fn objects_stored_while_nodes_are_dead_survive_one_more_loss() {
         assert_eq!(widest_shape, Shape::new(data_shard_count));
         assert_survives_one_more_loss(&mut cluster, &gateway, &objects).await;
     }
+}
+
+/// The placement groups were planned without hosts, as in an upgraded cluster, and are not rebalanced.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn objects_stored_while_a_host_is_dead_survive_the_loss_of_another() {
+    let mut cluster = Cluster::start(6, 1).await;
+    let rate = RebalanceRate {
+        max_moving_slots: Some(0),
+        max_bytes_per_second: None,
+    };
+    cluster
+        .run_cluster_command(ClusterCommand::SetRebalanceRate { rate })
+        .await;
+    for node_id in 0..6 {
+        let host = HostIdentity {
+            name: format!("host-{}", node_id / 2),
+            is_configured: true,
+            boot_id: None,
+        };
+        let node = NodeId(node_id);
+        cluster
+            .run_cluster_command(ClusterCommand::SetNodeHost { node, host })
+            .await;
+    }
+    let heartbeat_task = cluster.spawn_heartbeat_task();
+    let spread_over_hosts = async {
+        while !cluster
+            .push_latest_map_to_nodes()
+            .await
+            .hosts
+            .are_failure_domains
+        {
+            sleep(Duration::from_millis(50)).await;
+        }
+    };
+    timeout(TIMEOUT, spread_over_hosts).await.unwrap();
+    heartbeat_task.abort();
+    let gateway = cluster.start_gateway().await;
+    cluster.stop_node(0).await;
+    cluster.stop_node(1).await;
+    let body = pseudo_random_bytes(1, 9 * MIB);
+    put(&gateway, "object", body.clone()).await.unwrap();
+    cluster.stop_node(2).await;
+    cluster.stop_node(3).await;
+    assert_reads_back(&gateway, "object", &body).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -13,6 +13,7 @@
 #![allow(clippy::large_enum_variant)] // Responses are short-lived and never stored, so their size does not matter.
 
 mod config;
+mod hosts;
 mod identities;
 mod locations;
 mod quota;
@@ -22,6 +23,7 @@ mod splitting;
 
 pub use crate::api::progress::{GcProgress, OfflineDisk, RepairProgress, ScrubProgress};
 pub use config::{Config, ConfigBatch, ConfigEntry, ConfigKey};
+pub use hosts::{HostIdentity, HostReports};
 pub use identities::{IAM_DOCUMENT_BYTES_MAX, Identities, IdentityChange};
 pub use locations::{GroupLocation, GroupLocations, GroupMove};
 pub use quota::Quota;
@@ -34,10 +36,11 @@ pub use splitting::{
     SplitStatus,
 };
 
+use super::claims::{ClaimStatus, ClaimsReport, NodeClaim, UnverifiedDisk};
 use super::endpoints::GatewayEndpoints;
 use super::handles::HandleUsage;
 use crate::api::backup::{
-    BACKUP_LEASE_HOLDER, BackupCatalog, BackupInfo, BackupSeries, FinishedBackup,
+    BACKUP_LEASE_HOLDER, BackupAudit, BackupCatalog, BackupInfo, BackupSeries, FinishedBackup,
 };
 use crate::api::delta::Delta;
 use crate::api::index::{QuotaShare, SlotMove};
@@ -371,6 +374,22 @@ pub enum ClusterCommand {
         /// which all groups found it empty. The bucket is then reopened under a new id.
         deletion_attempt: Option<u64>,
     },
+    /// Takes, renews or releases the right to serve a node, and records its disks' progress.
+    /// Rejected unless the claim is newer than the stored one, or a retransmission of it.
+    ClaimNode {
+        node: NodeId,
+        claim: NodeClaim,
+    },
+    /// Records which metadata backups can be restored. Sent by the node that repairs them.
+    RecordBackupAudit(BackupAudit),
+    /// Records the host that a node runs on. A new node sends this before it registers.
+    SetNodeHost {
+        node: NodeId,
+        host: HostIdentity,
+    },
+    /// Makes hosts the failure domains of a cluster whose stripes were spread over nodes, if it has
+    /// enough hosts. Sent internally by the leader, once the stored data fits.
+    SpreadOverHosts,
 }
 
 /// The reply to a [`ClusterCommand`].
@@ -551,6 +570,14 @@ pub enum ClusterQuery {
     },
     /// The recent `ReportEndpoints`, by gateway name.
     Endpoints,
+    NodeClaim {
+        node: NodeId,
+    },
+    /// Whether a node need not send [`ClusterCommand::SetNodeHost`].
+    IsHostRecorded {
+        node: NodeId,
+        host: HostIdentity,
+    },
 }
 
 /// The response to a [`ClusterQuery`].
@@ -608,6 +635,8 @@ pub enum ClusterResponse {
     JobSettings(JobSettings),
     EndpointsReported,
     Endpoints(BTreeMap<String, GatewayEndpoints>),
+    NodeClaim(ClaimStatus),
+    IsHostRecorded(bool),
 }
 
 /// The operator's limits on placement group slot moves that are not caused by data loss.
@@ -670,6 +699,10 @@ pub struct ClusterStatus {
     pub links: LinkStatus,
     /// Empty below feature level 5.
     pub jobs: JobsStatus,
+    pub activity: super::activity::RecentActivity,
+    pub claims: ClaimsReport,
+    /// Empty below feature level 6.
+    pub hosts: HostReports,
 }
 
 impl ClusterStatus {
@@ -713,6 +746,11 @@ pub struct Heartbeat {
     pub clock_ms: u64,
     /// Disk latencies. Not sent by older releases.
     pub disk_metrics: Vec<DiskMetrics>,
+    /// The serial number of the sender's [`NodeClaim`]; 0 if it has none.
+    pub claim_serial: u64,
+    /// Set by a process that does not serve, because another one holds the node's claim.
+    pub is_rejected_copy: bool,
+    pub unverified_disks: Vec<UnverifiedDisk>,
 }
 
 /// The leader's response to a [`Heartbeat`].
@@ -722,4 +760,8 @@ pub struct HeartbeatResponse {
     pub epoch: Epoch,
     /// Number of the latest [`ClusterCommand::Scrub`] request; 0 if there was none.
     pub latest_scrub_request: u64,
+    /// The heartbeat was ignored, because the node has a newer claim than the sender's.
+    pub is_claim_stale: bool,
+    /// Another process has served the node at the same time, so the disks need a check.
+    pub had_rival: bool,
 }

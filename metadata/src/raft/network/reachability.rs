@@ -4,6 +4,7 @@
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
+use tenfour_metadata_client::api::cluster::HostIdentity;
 use tenfour_metadata_client::api::links::{DiskSpace, ReplicaReport};
 
 #[derive(Default)]
@@ -14,6 +15,8 @@ struct Reports {
     own: ReplicaReport,
     /// The last report of each peer that responds, and since when it has been responding.
     peers: BTreeMap<u64, (Instant, ReplicaReport)>,
+    /// The hosts of this replica and of the peers that respond.
+    hosts: BTreeMap<u64, HostIdentity>,
 }
 
 impl Reachability {
@@ -23,6 +26,18 @@ impl Reachability {
 
     pub(crate) fn set_rack(&self, rack: Option<String>) {
         self.0.lock().own.rack = rack;
+    }
+
+    pub(crate) fn set_host(&self, replica_id: u64, host: Option<HostIdentity>) {
+        let hosts = &mut self.0.lock().hosts;
+        match host {
+            Some(host) => hosts.insert(replica_id, host),
+            None => hosts.remove(&replica_id),
+        };
+    }
+
+    pub(crate) fn hosts(&self) -> BTreeMap<u64, HostIdentity> {
+        self.0.lock().hosts.clone()
     }
 
     pub(crate) fn set_disk_space(&self, disk: DiskSpace) {
@@ -40,6 +55,7 @@ impl Reachability {
     pub(crate) fn record_unreachable(&self, peer_id: u64) {
         let mut reports = self.0.lock();
         reports.peers.remove(&peer_id);
+        reports.hosts.remove(&peer_id);
         reports.own.unreachable_replicas.insert(peer_id);
     }
 
@@ -47,6 +63,7 @@ impl Reachability {
     pub(crate) fn forget(&self, peer_id: u64) {
         let mut reports = self.0.lock();
         reports.peers.remove(&peer_id);
+        reports.hosts.remove(&peer_id);
         reports.own.unreachable_replicas.remove(&peer_id);
     }
 

@@ -16,7 +16,7 @@ use crate::server::cluster::ClusterGroupState;
 use crate::server::groups::HostedGroups;
 use crate::server::leader::detector::HeartbeatTimeouts;
 use crate::server::leader::joint_consensus::JointConsensusMonitor;
-use crate::server::leader::{backfill, balancer, caches, detector, fences, time};
+use crate::server::leader::{backfill, balancer, caches, detector, fences, hosts, time};
 use crate::server::service::export::ActiveExports;
 use crate::server::service::peers::IncomingSnapshots;
 use crate::server::splits::{self, GroupFactory};
@@ -267,6 +267,9 @@ async fn try_start_replica(
         )),
     ));
     core.peer_links.reachability.set_rack(config.rack.clone());
+    core.peer_links
+        .reachability
+        .set_host(core.id, config.host.clone());
     let probe_task = super::peer_probes::probe_peers(Arc::clone(&core));
     tasks.spawn(with_panic_guard("peer probes", Box::pin(probe_task)));
     let disk_task = super::disk_reserve::monitor_disk_space(Arc::clone(&core), config.dir.clone());
@@ -297,6 +300,10 @@ async fn try_start_replica(
     tasks.spawn(with_panic_guard(
         "balancer",
         Box::pin(balancer::run_balancer(Arc::clone(&core))),
+    ));
+    tasks.spawn(with_panic_guard(
+        "spreading over hosts",
+        Box::pin(hosts::spread_over_hosts_when_data_fits(Arc::clone(&core))),
     ));
     tasks.spawn(with_panic_guard(
         "cluster clock",

@@ -7,7 +7,7 @@
 //!
 //! A disk's slots move immediately if the disk is poisoned (failed), or if its node is marked out.
 //! A node that is only down keeps its slots. Slots move gradually when nodes are added or drained,
-//! or when weights or racks change (`metadata/src/state/cluster/growth.rs`).
+//! or when weights, hosts or racks change (`metadata/src/state/cluster/growth.rs`).
 //!
 //! After a slot has moved, a repair writes its shards to the new disk. The slot counts as repaired
 //! only if that repair used a map that included the move.
@@ -15,7 +15,7 @@
 //! At feature level 1, slots never move gradually. Each change makes all its moves in a single
 //! epoch, because replicas of older releases do so, and all replicas must compute the same map.
 
-use super::{ClusterTxn, cluster_level};
+use super::{ClusterTxn, cluster_level, hosts};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Space, Table, TableError};
@@ -155,6 +155,7 @@ pub(super) fn publish_map(
     old_map: &ClusterMap,
     mut new_map: ClusterMap,
 ) -> Result<ClusterReply, TableError> {
+    hosts::update_map(txn, old_map, &mut new_map)?;
     if new_map == *old_map {
         return Ok(Ok(ClusterSuccess::Epoch(old_map.epoch)));
     }

@@ -11,10 +11,12 @@ mod backups;
 mod bootstrap_mark;
 mod buckets;
 mod caches;
+mod claims;
 mod config;
 mod entries;
 mod fences;
 mod growth;
+mod hosts;
 mod identities;
 mod jobs;
 mod locations;
@@ -32,11 +34,13 @@ mod users;
 pub use backups::{
     last_backup_before_restore, load_backup_catalog, load_backup_series, reset_series_after_restore,
 };
+pub use claims::{load_claim_serials, load_node_claim};
 pub use config::{
     cluster_config, cluster_config_from_base, config_page, config_updates, key_slots_batch,
 };
 pub use fences::{pending_fences, resume_fence_forwarding};
 pub use growth::{load_rebalance_rate, removed_ids, was_any_id_removed};
+pub use hosts::HostRegistry;
 pub use jobs::load_job_settings;
 pub use locations::load_locations;
 pub use restored::prepare_restored_state;
@@ -232,6 +236,7 @@ impl<'a> ClusterTxn<'a> {
                 rack,
                 disks,
             } => nodes::register_node(self, *node, endpoints, rack, disks),
+            ClusterCommand::ClaimNode { node, claim } => claims::claim_node(self, *node, claim),
             ClusterCommand::SetNodeState { node, state } => {
                 nodes::set_node_state(self, *node, *state)
             }
@@ -317,6 +322,7 @@ impl<'a> ClusterTxn<'a> {
             ClusterCommand::FinishSeriesBackup(finished_backup) => {
                 backups::finish_backup_in_series(self, finished_backup)
             }
+            ClusterCommand::RecordBackupAudit(audit) => backups::record_audit(self, audit),
             ClusterCommand::Scrub => self.request_scrub(),
             ClusterCommand::AdmitNodes { nodes } => growth::admit_nodes(self, nodes),
             ClusterCommand::DrainNode { node } => growth::drain_node(self, *node),
@@ -359,6 +365,8 @@ impl<'a> ClusterTxn<'a> {
             ClusterCommand::SetAutoSpread { is_enabled } => {
                 locations::set_auto_spread(self, *is_enabled)
             }
+            ClusterCommand::SetNodeHost { node, host } => hosts::set_node_host(self, *node, host),
+            ClusterCommand::SpreadOverHosts => hosts::spread_over_hosts(self),
             ClusterCommand::SetToleratedNodeLosses { node_losses } => {
                 map::set_node_tolerance(self, *node_losses)
             }

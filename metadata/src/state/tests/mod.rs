@@ -12,6 +12,7 @@ mod config;
 mod events;
 mod garbage;
 mod growth;
+mod hosts;
 mod import;
 mod lifecycle;
 mod listing;

@@ -38,7 +38,7 @@ fn map_at_epoch(epoch: u64, first_shard_disk: DiskId, node_state: NodeState) -> 
         groups: vec![PlacementGroup {
             slots: std::array::from_fn(make_slot),
         }],
-        target_node_tolerance: 0,
+        ..ClusterMap::default()
     })
 }
 
