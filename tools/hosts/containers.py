@@ -110,6 +110,8 @@ def environment(running: "RunningPod", container: Object) -> dict[str, str]:
         match variable.get("valueFrom"):
             case {"secretKeyRef": {"name": name, "key": key}}:
                 value = running.volumes.content("secret", name)[key].decode()
+            case {"fieldRef": {"fieldPath": "spec.nodeName"}}:
+                value = running.pod["spec"]["nodeName"]
             case {"fieldRef": {"fieldPath": path}}:
                 label = re.fullmatch(r"metadata\.labels\['(.+)'\]", path)
                 assert label, path

@@ -1,4 +1,4 @@
-# A small cluster to try: four nodes, of which one may be lost.
+# A small cluster to try: four nodes. On three machines or more, one machine may be lost.
 meta:
   volume: {size: 1Gi}
   resources: {requests: {cpu: 50m, memory: 256Mi}}

@@ -22,7 +22,8 @@ cluster:
 clusterDomain: cluster.local
 
 # Whether two pods of a kind may share a machine. ScheduleAnyway: if no other machine fits; DoNotSchedule: never, the pod stays Pending. Use
-# DoNotSchedule in production. Pods are also spread over zones as far as possible, if machines have zone labels.
+# DoNotSchedule in production. Pods that share a machine are lost together, so the number of machines decides what the cluster survives: on fewer than
+# three, not the loss of one. Pods are also spread over zones as far as possible, if machines have zone labels.
 spread: ScheduleAnyway
 
 # Upgrades restart pods of a kind one by one, each when the previous one has caught up and this much more time has passed. Kubernetes 1.33 ignores the pause.
@@ -33,7 +34,7 @@ skipUpgradeCheck: false
 
 # Replicas of the metadata.
 meta:
-  # 3 survive the loss of one, 5 of two.
+  # On a machine each, 3 survive the loss of one, 5 of two.
   replicas: 3
   volume:
     size: 20Gi
@@ -50,7 +51,7 @@ meta:
 
 # Nodes, which keep the objects.
 node:
-  # With 14 or more, any four may be lost.
+  # On 14 machines or more, any four may be lost; on 7, two; on 3, one.
   count: 14
   # Volumes of each.
   disks: 1

@@ -118,6 +118,14 @@ securityContext:
   value: '"$(CLUSTER_ID)"'
 {{- end }}
 
+{{/* Tells a process of this role (NODE or META) which machine it shares with other pods. */}}
+{{- define "tenfour.host" -}}
+- name: MACHINE
+  valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+- name: TENFOUR__{{ . }}__PHYSICAL_HOST
+  value: '"$(MACHINE)"'
+{{- end }}
+
 {{/* Where a gateway shows its figures to the exporter beside it. They have the socket's name: that of the pod. */}}
 {{- define "tenfour.counters" -}}
 - name: POD

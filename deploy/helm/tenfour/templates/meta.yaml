@@ -42,6 +42,7 @@ spec:
             {{- include "tenfour.environment" . | nindent 12 }}
             # Not in the ConfigMap, which pods of the previous version also read during an upgrade.
             - {name: TENFOUR__META__READY_LISTEN, value: "[::]:9102"}
+            {{- include "tenfour.host" "META" | nindent 12 }}
           ports:
             - {name: meta, containerPort: 9101}
             - {name: ready, containerPort: 9102}

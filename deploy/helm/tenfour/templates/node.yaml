@@ -49,6 +49,7 @@ spec:
             {{- include "tenfour.environment" . | nindent 12 }}
             # Not in the ConfigMap, which pods of the previous version also read during an upgrade.
             - {name: TENFOUR__NODE__READY_LISTEN, value: "[::]:9202"}
+            {{- include "tenfour.host" "NODE" | nindent 12 }}
             {{- if .Values.node.zones }}
             - name: ZONE
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}

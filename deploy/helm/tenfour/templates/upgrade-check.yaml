@@ -31,7 +31,7 @@ spec:
       containers:
         - name: upgrade-check
           {{- include "tenfour.container" . | nindent 10 }}
-          args: [status, --check, {{ ternary "1" "0" (ge $nodes 4) | quote }}, --config, /etc/tenfour/cluster.toml]
+          args: [status, --check-nodes, {{ ternary "1" "0" (ge $nodes 4) | quote }}, --config, /etc/tenfour/cluster.toml]
           env: {{- include "tenfour.environment" . | nindent 12 }}
           volumeMounts:
             - {name: etc, mountPath: /etc/tenfour, readOnly: true}
