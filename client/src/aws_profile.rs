@@ -2,11 +2,13 @@
 //! environment, `~/.aws/credentials` and `~/.aws/config`. It runs no program and uses no network, so
 //! instance metadata, roles and single sign-on are not supported.
 
-use std::collections::BTreeMap;
+mod ini;
+
+use self::ini::{IniFile, Options, is_header_of, nested_option};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-/// A file is unreadable, or a required setting is missing.
+/// A file is unreadable or malformed, or a required setting is missing.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{0}")]
 pub struct SettingsError(String);
@@ -24,8 +26,7 @@ pub struct AwsCredentials {
 
 /// The settings of the environment and of one profile.
 pub struct AwsSettings {
-    profile_name: String,
-    credentials: Option<AwsCredentials>,
+    credentials: Result<AwsCredentials, SettingsError>,
     /// `AWS_ENDPOINT_URL_S3`, `AWS_ENDPOINT_URL`, or `endpoint_url` in the profile or its `services`.
     pub endpoint_url: Option<String>,
     /// `AWS_REGION`, `AWS_DEFAULT_REGION`, or the profile's `region`.
@@ -42,121 +43,185 @@ impl AwsSettings {
         lookup_env_var: impl Fn(&str) -> Option<String>,
     ) -> Result<Self, SettingsError> {
         let read_env_var = |name: &str| lookup_env_var(name).filter(|value| !value.is_empty());
-        let profile_name = profile_argument
+        let selected_name = profile_argument
             .map(str::to_owned)
-            .or_else(|| read_env_var("AWS_PROFILE"));
-        let profile_name = profile_name.unwrap_or_else(|| "default".to_owned());
-        let mut profile_options = BTreeMap::new();
-        for (path_env_var, default_path) in [
-            ("AWS_CONFIG_FILE", ".aws/config"),
-            ("AWS_SHARED_CREDENTIALS_FILE", ".aws/credentials"),
-        ] {
-            let default_path_in_home =
-                || Some(Path::new(&read_env_var("HOME")?).join(default_path));
-            let Some(path) = read_env_var(path_env_var)
-                .map(PathBuf::from)
-                .or_else(default_path_in_home)
-            else {
-                continue;
-            };
-            match std::fs::read_to_string(&path) {
-                Ok(text) => profile_options.extend(parse_profile_options(&text, &profile_name)),
-                Err(error) if error.kind() == ErrorKind::NotFound => {}
-                Err(error) => {
-                    return Err(SettingsError(format!(
-                        "failed to read {}: {error}",
-                        path.display()
-                    )));
+            .or_else(|| read_env_var("AWS_PROFILE"))
+            .or_else(|| read_env_var("AWS_DEFAULT_PROFILE"));
+        let read = |path_env_var: &str, default_path: &str| {
+            let path = read_env_var(path_env_var).unwrap_or_else(|| default_path.to_owned());
+            match (path.strip_prefix("~/"), read_env_var("HOME")) {
+                (None, _) => read_file(Path::new(&path)),
+                (Some(relative_path), Some(home)) => {
+                    read_file(&Path::new(&home).join(relative_path))
                 }
+                (Some(_), None) => Ok(IniFile::default()),
             }
-        }
-        let read_profile_option = |name: &str| profile_options.get(&name.to_lowercase()).cloned();
-        let credentials_from = |lookup_value: &dyn Fn(&str) -> Option<String>| {
-            Some(AwsCredentials {
-                access_key: lookup_value("AWS_ACCESS_KEY_ID")?,
-                secret_key: lookup_value("AWS_SECRET_ACCESS_KEY")?,
-                session_token: lookup_value("AWS_SESSION_TOKEN"),
-            })
         };
-        // Ignore the keys of a profile with `role_arn`: they are meant only for assuming that role.
-        let profile_credentials = credentials_from(&read_profile_option)
-            .filter(|_| read_profile_option("role_arn").is_none());
-        let endpoint_from_environment =
-            read_env_var("AWS_ENDPOINT_URL_S3").or_else(|| read_env_var("AWS_ENDPOINT_URL"));
+        let config = read("AWS_CONFIG_FILE", "~/.aws/config")?;
+        let credentials = read("AWS_SHARED_CREDENTIALS_FILE", "~/.aws/credentials")?;
+        let profile = Profile::find(selected_name.as_deref(), &config, &credentials)?;
+        let setting =
+            |env_var: &str, option: &str| read_env_var(env_var).or_else(|| profile.get(option));
+        let ignores_endpoints = setting(
+            "AWS_IGNORE_CONFIGURED_ENDPOINT_URLS",
+            "ignore_configured_endpoint_urls",
+        )
+        .is_some_and(|value| value.eq_ignore_ascii_case("true"));
+        let endpoint_url = match read_env_var("AWS_ENDPOINT_URL_S3")
+            .or_else(|| read_env_var("AWS_ENDPOINT_URL"))
+        {
+            _ if ignores_endpoints => None,
+            None => profile.endpoint_url(&config)?,
+            url => url,
+        };
         Ok(Self {
-            credentials: credentials_from(&read_env_var)
+            credentials: credentials_from("the environment", read_env_var)
                 .filter(|_| profile_argument.is_none())
-                .or(profile_credentials),
-            endpoint_url: endpoint_from_environment.or_else(|| read_profile_option("endpoint_url")),
-            region: read_env_var("AWS_REGION")
-                .or_else(|| read_env_var("AWS_DEFAULT_REGION"))
-                .or_else(|| read_profile_option("region")),
-            ca_bundle_path: read_env_var("AWS_CA_BUNDLE")
-                .or_else(|| read_profile_option("ca_bundle"))
-                .map(PathBuf::from),
-            profile_name,
+                .unwrap_or_else(|| profile.credentials()),
+            endpoint_url,
+            region: read_env_var("AWS_REGION").or_else(|| setting("AWS_DEFAULT_REGION", "region")),
+            ca_bundle_path: setting("AWS_CA_BUNDLE", "ca_bundle").map(PathBuf::from),
         })
     }
 
     /// Returns the keys, or an error that says how to configure them.
     pub fn credentials(&self) -> Result<&AwsCredentials, SettingsError> {
-        let Some(credentials) = &self.credentials else {
+        self.credentials.as_ref().map_err(Clone::clone)
+    }
+}
+
+/// A profile's sections in the two files.
+struct Profile {
+    name: String,
+    in_config: Options,
+    in_credentials: Options,
+}
+
+impl Profile {
+    /// A profile that was selected by name must exist.
+    fn find(
+        selected_name: Option<&str>,
+        config: &IniFile,
+        credentials: &IniFile,
+    ) -> Result<Self, SettingsError> {
+        let name = selected_name.unwrap_or("default");
+        let mut sections = [
+            config.section(|header| {
+                is_header_of(header, "profile", name) || (header == "default" && name == "default")
+            }),
+            credentials.section(|header| header == name),
+        ];
+        if sections.iter().all(Option::is_none) {
+            // Headers that the AWS CLI overlooks, but earlier releases accept.
+            let matches =
+                |header: &str| header.strip_prefix("profile ").unwrap_or(header).trim() == name;
+            sections = [config.section(matches), credentials.section(matches)];
+        }
+        if name != "default" && sections.iter().all(Option::is_none) {
             return Err(SettingsError(format!(
-                "no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or put keys into \
-                 the AWS profile {:?}. For a profile with a role or single sign-on, run `eval \
-                 \"$(aws configure export-credentials --format env --profile NAME)\"` instead",
-                self.profile_name
+                "the AWS profile {name:?} does not exist: `aws configure list-profiles` shows those \
+                 that do"
+            )));
+        }
+        let [in_config, in_credentials] = sections.map(Option::unwrap_or_default);
+        Ok(Self {
+            name: name.to_owned(),
+            in_config,
+            in_credentials,
+        })
+    }
+
+    fn get(&self, option: &str) -> Option<String> {
+        let value = self
+            .in_credentials
+            .get(option)
+            .or_else(|| self.in_config.get(option));
+        value.filter(|value| !value.is_empty()).cloned()
+    }
+
+    fn endpoint_url(&self, config: &IniFile) -> Result<Option<String>, SettingsError> {
+        let Some(name) = self.get("services") else {
+            return Ok(self.get("endpoint_url"));
+        };
+        let services = config.section(|header| is_header_of(header, "services", &name));
+        let Some(services) = services.filter(|options| !options.is_empty()) else {
+            return Err(SettingsError(format!(
+                "the AWS profile {:?} refers to the section [services {name}], which is missing \
+                 or empty",
+                self.name
             )));
         };
-        Ok(credentials)
+        let url = services
+            .get("s3")
+            .and_then(|s3| nested_option(s3, "endpoint_url"));
+        let url = url.filter(|url| !url.is_empty()).map(str::to_owned);
+        Ok(url.or_else(|| self.get("endpoint_url")))
+    }
+
+    /// Follows the AWS CLI's order of sources. Keys that rank below an unsupported source are not
+    /// used, because they would act as another user.
+    fn credentials(&self) -> Result<AwsCredentials, SettingsError> {
+        let source = format!("the AWS profile {:?}", self.name);
+        let keys_in = |options: &Options| {
+            credentials_from(&source, |name| {
+                options
+                    .get(&name.to_lowercase())
+                    .filter(|value| !value.is_empty())
+                    .cloned()
+            })
+        };
+        let has = |option: &str| self.get(option).is_some();
+        let keys = if ["role_arn", "sso_role_name", "sso_account_id"]
+            .into_iter()
+            .any(has)
+        {
+            None
+        } else if has("credential_process") || has("login_session") {
+            keys_in(&self.in_credentials)
+        } else {
+            keys_in(&self.in_credentials).or_else(|| keys_in(&self.in_config))
+        };
+        keys.unwrap_or_else(|| {
+            Err(SettingsError(format!(
+                "no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or put keys into \
+                 {source}. For a profile with a role or single sign-on, run `eval \
+                 \"$(aws configure export-credentials --format env --profile NAME)\"` instead"
+            )))
+        })
     }
 }
 
-fn parse_profile_options(text: &str, profile_name: &str) -> BTreeMap<String, String> {
-    let mut options = parse_section(text, profile_name);
-    if let Some(services) = options.get("services")
-        && let Some(url) =
-            parse_section(text, &format!("services {services}")).remove("s3.endpoint_url")
-    {
-        options.insert("endpoint_url".to_owned(), url);
-    }
-    options
+/// Takes all keys from one source. Returns `None` if that has no access key.
+fn credentials_from(
+    source: &str,
+    lookup: impl Fn(&str) -> Option<String>,
+) -> Option<Result<AwsCredentials, SettingsError>> {
+    let access_key = lookup("AWS_ACCESS_KEY_ID")?;
+    let Some(secret_key) = lookup("AWS_SECRET_ACCESS_KEY") else {
+        return Some(Err(SettingsError(format!(
+            "incomplete credentials: {source} has AWS_ACCESS_KEY_ID without AWS_SECRET_ACCESS_KEY"
+        ))));
+    };
+    Some(Ok(AwsCredentials {
+        access_key,
+        secret_key,
+        session_token: lookup("AWS_SESSION_TOKEN").or_else(|| lookup("AWS_SECURITY_TOKEN")),
+    }))
 }
 
-/// Options that are indented below a line such as `s3 =` get the prefix `s3.`.
-fn parse_section(text: &str, section_name: &str) -> BTreeMap<String, String> {
-    let mut options = BTreeMap::new();
-    let mut is_in_section = false;
-    let mut prefix = String::new();
-    for line in text.trim_start_matches('\u{feff}').lines() {
-        if let Some((header, _)) = line
-            .trim()
-            .strip_prefix('[')
-            .and_then(|rest| rest.split_once(']'))
-        {
-            is_in_section =
-                header.strip_prefix("profile ").unwrap_or(header).trim() == section_name;
-            prefix.clear();
-        } else if let Some((name, value)) = line.split_once('=')
-            && is_in_section
-            && !name.trim().starts_with(['#', ';'])
-        {
-            if !line.starts_with([' ', '\t']) {
-                prefix.clear();
-            }
-            let name = name.trim().to_lowercase();
-            match value.trim() {
-                "" => prefix = format!("{name}."),
-                value => _ = options.insert(format!("{prefix}{name}"), value.to_owned()),
-            }
-        }
-    }
-    options
+fn read_file(path: &Path) -> Result<IniFile, SettingsError> {
+    let result = match std::fs::read_to_string(path) {
+        Ok(text) => IniFile::parse(&text),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(IniFile::default()),
+        Err(error) => Err(error.to_string()),
+    };
+    result.map_err(|reason| SettingsError(format!("failed to read {}: {reason}", path.display())))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::collections::BTreeMap;
 
     #[test]
     fn settings_precedence_matches_aws_cli() {
@@ -207,13 +272,7 @@ mod tests {
             load_key_and_endpoint(Some("ops"), &environment_keys),
             ops_key_and_endpoint
         );
-        assert_eq!(
-            (
-                load_key_and_endpoint(Some("role"), &[]).0,
-                load_key_and_endpoint(Some("other"), &[]).0
-            ),
-            (String::new(), String::new())
-        );
+        assert_eq!(load_key_and_endpoint(Some("role"), &[]).0, "");
         std::fs::remove_dir_all(home_dir).unwrap();
     }
 
@@ -221,9 +280,8 @@ mod tests {
     fn services_section_is_read_from_a_windows_file() {
         let text = "\u{feff}[default]\r\nservices = local\r\nendpoint_url = http://a\r\n\
                     [services local]\r\ns3 =\r\n# a = b\r\n  endpoint_url = http://b\r\n";
-        assert_eq!(
-            parse_profile_options(text, "default")["endpoint_url"],
-            "http://b"
-        );
+        let config = IniFile::parse(text).unwrap();
+        let profile = Profile::find(None, &config, &IniFile::default()).unwrap();
+        assert_eq!(profile.endpoint_url(&config).unwrap().unwrap(), "http://b");
     }
 }
