@@ -275,6 +275,23 @@ impl NativeClient {
         }))
     }
 
+    /// Copies within the cluster. `source` is a bucket, a key and a version id.
+    fn copy(
+        &self,
+        py: Python<'_>,
+        source: (String, String, Option<String>),
+        bucket: &str,
+        key: &str,
+        headers: Vec<(String, String)>,
+    ) -> PyResult<()> {
+        let core = self.core(py)?;
+        let source = (source.0.as_str(), source.1.as_str(), source.2.as_deref());
+        let headers = Headers(headers);
+        core.wait(py, || {
+            core.client.copy_object(source, bucket, key, &headers)
+        })
+    }
+
     /// Lists keys in order. `most` is the maximum number of keys. If `token` is given, it is the
     /// previous page's continuation token, and the listing resumes there. Otherwise the listing
     /// starts after the key `after`, or at the first key if that is not given either.

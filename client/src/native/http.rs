@@ -26,7 +26,7 @@ use super::error::{
 use super::put::StoredWithVersionId;
 use super::results::{Bucket, Completed, Deleted, Got, Head, Served, Stored};
 use crate::signed::{SignedHttpClient, UnsignedRequest, object_path};
-use crate::xml::{element_text, parse_object_page, parse_upload_id};
+use crate::xml::{check_root, element_text, parse_object_page, parse_upload_id};
 use crate::{Body, ClientError, next_frame, read_body};
 use bytes::Bytes;
 use http::{HeaderMap, Method, Response};
@@ -35,7 +35,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tenfour_rdma::{Buffer, Frozen};
 use tenfour_types::append::WAIT_HEADER;
 use tenfour_types::native::{
-    Entry, From, NamedPart, Precondition, Range, VersionEntry, VersionSelector,
+    Entry, From, NamedPart, Precondition, Range, Refusal, VersionEntry, VersionSelector,
 };
 use tenfour_types::sigv4::payload_hash;
 use tenfour_types::{ChecksumKind, Headers};
@@ -311,6 +311,43 @@ impl HttpClient {
         })
     }
 
+    /// Returns the outcome for each key, in order.
+    pub(super) async fn delete_objects(
+        &self,
+        bucket: &str,
+        keys: &[&str],
+    ) -> Result<Vec<Result<(), Refusal>>, AttemptFailure> {
+        let body = xml::build_delete_body(keys);
+        let checksum = encode_base64(&sha256_digest(body.as_bytes()).await);
+        let request = UnsignedRequest::for_bucket(Method::POST, bucket)?
+            .query("delete", "")
+            .header("x-amz-checksum-sha256", checksum)
+            .signed_body(body);
+        let response_xml = read_response_text(self.send(request, true).await?, true).await?;
+        xml::parse_delete_result(&response_xml, keys)
+            .ok_or_else(|| AttemptFailure::connection_broken(true))
+    }
+
+    pub(super) async fn copy_object(
+        &self,
+        (source_bucket, source_key, version_id): (&str, &str, Option<&str>),
+        bucket: &str,
+        key: &str,
+        headers: &Headers,
+    ) -> Result<(), AttemptFailure> {
+        let mut source = object_path(source_bucket, source_key)?;
+        if let Some(version_id) = version_id {
+            source = format!("{source}?versionId={version_id}");
+        }
+        let request = UnsignedRequest::new(Method::PUT, object_path(bucket, key)?)
+            .header("x-amz-copy-source", source)
+            .headers(validate_stored_headers(headers)?);
+        let response_xml = read_response_text(self.send(request, true).await?, true).await?;
+        check_late_error(&response_xml)?;
+        check_root(&response_xml, "CopyObjectResult")
+            .map_err(|_| AttemptFailure::connection_broken(true))
+    }
+
     pub(super) async fn create_bucket(&self, bucket: &str) -> Result<(), AttemptFailure> {
         let request = UnsignedRequest::for_bucket(Method::PUT, bucket)?;
         self.send(request, true).await.map(drop)
@@ -435,15 +472,7 @@ impl HttpClient {
         let response = self.send(request, true).await?;
         let completed_version_id = version_id_from_headers(response.headers());
         let response_xml = read_response_text(response, true).await?;
-        // CompleteMultipartUpload can fail with status 200. If completion is slow, the server sends
-        // the status early, and reports any error in the body.
-        if let Some(code) = element_text(&response_xml, "Code") {
-            return Err(rejection_from_code(
-                code,
-                element_text(&response_xml, "Message").unwrap_or_default(),
-            )
-            .into());
-        }
+        check_late_error(&response_xml)?;
         let etag = element_text(&response_xml, "ETag")
             .as_deref()
             .and_then(parse_etag)
@@ -473,6 +502,16 @@ impl HttpClient {
         request.query.push(("uploadId", upload_id.to_owned()));
         self.send(request, true).await.map(drop)
     }
+}
+
+/// A copy or CompleteMultipartUpload can fail with status 200. If it is slow, the server sends the
+/// status early, and reports any error in the body.
+fn check_late_error(response_xml: &str) -> Result<(), AttemptFailure> {
+    let Some(code) = element_text(response_xml, "Code") else {
+        return Ok(());
+    };
+    let message = element_text(response_xml, "Message").unwrap_or_default();
+    Err(rejection_from_code(code, message).into())
 }
 
 fn http_transport_info() -> Served {

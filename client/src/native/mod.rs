@@ -36,6 +36,7 @@ mod batch;
 mod binding;
 mod buckets;
 mod config;
+mod copy;
 mod device;
 mod digest;
 mod direct;

@@ -13,7 +13,7 @@ use crate::native::results::{Got, Stored};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use tenfour_rdma::{Buffer, Frozen};
-use tenfour_types::native::{OUTSTANDING_REQUESTS_MAX, Precondition};
+use tenfour_types::native::OUTSTANDING_REQUESTS_MAX;
 
 pub(super) const METADATA_REQUESTS_IN_FLIGHT_MAX: usize = OUTSTANDING_REQUESTS_MAX / 2;
 /// Without GPUDirect, each of these PUTs holds a copy of its object in host memory.
@@ -137,12 +137,6 @@ impl Client {
             Source::Device(_) => device_results.next(),
         });
         results.collect()
-    }
-
-    /// Deletes any number of objects like [`Client::delete_object`], and returns the results in order.
-    pub async fn delete_many(&self, bucket: &str, keys: &[String]) -> Vec<Result<(), Error>> {
-        let delete = |index: usize| self.delete_object(bucket, &keys[index], &Precondition::None);
-        run_concurrently((0..keys.len()).map(delete), METADATA_REQUESTS_IN_FLIGHT_MAX).await
     }
 }
 

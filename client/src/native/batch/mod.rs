@@ -5,8 +5,9 @@
 //! linearizable on its own, and is authorized, audited and retried separately.
 //!
 //! Over HTTP, or if the gateway is too old to support batches, the client sends one request per
-//! item.
+//! item, except for deletes.
 
+mod delete;
 mod each;
 mod get;
 mod lookup;

@@ -1,11 +1,14 @@
 //! Minimal parsing and generation of S3's XML.
 
+use super::error::rejection_from_code;
 use super::headers::{checksum_algorithm_name, encode_base64, parse_etag, parse_iso_date_ms};
 use crate::native::results::Bucket;
 use crate::xml::{check_root, complete_upload_body, element_contents, element_text, part_element};
+use std::collections::HashMap;
 use tenfour_types::ETag;
-use tenfour_types::native::{NamedPart, VersionEntry};
+use tenfour_types::native::{NamedPart, Refusal, VersionEntry};
 use tenfour_types::sigv4::percent_decode;
+use tenfour_types::xml::escape;
 
 /// Returns an element's text, URL-decoded.
 fn url_decoded_text(xml: &str, element_name: &str) -> Option<String> {
@@ -16,6 +19,27 @@ fn url_decoded_text(xml: &str, element_name: &str) -> Option<String> {
 fn date_ms(xml: &str, element_name: &str) -> u64 {
     let text = element_text(xml, element_name).unwrap_or_default();
     parse_iso_date_ms(&text).unwrap_or(0)
+}
+
+pub(super) fn build_delete_body(keys: &[&str]) -> String {
+    let to_element = |key: &&str| format!("<Object><Key>{}</Key></Object>", escape(*key));
+    let elements: Vec<String> = keys.iter().map(to_element).collect();
+    format!("<Delete>{}</Delete>", elements.concat())
+}
+
+/// Returns the outcome for each key of a DeleteObjects request, or `None` if one is not reported.
+pub(super) fn parse_delete_result(xml: &str, keys: &[&str]) -> Option<Vec<Result<(), Refusal>>> {
+    check_root(xml, "DeleteResult").ok()?;
+    let mut outcomes = HashMap::new();
+    for entry_xml in element_contents(xml, "Deleted") {
+        outcomes.insert(element_text(entry_xml, "Key")?, Ok(()));
+    }
+    for entry_xml in element_contents(xml, "Error") {
+        let message = element_text(entry_xml, "Message").unwrap_or_default();
+        let rejection = rejection_from_code(element_text(entry_xml, "Code")?, message);
+        outcomes.insert(element_text(entry_xml, "Key")?, Err(rejection));
+    }
+    keys.iter().map(|key| outcomes.get(*key).cloned()).collect()
 }
 
 /// Parses a ListBuckets response.
