@@ -148,8 +148,8 @@ impl StripeId {
     pub const BYTES: usize = 16;
 
     /// Whether the stripe belongs to a metadata backup. A backup stripe has no row in the stripe
-    /// table, so it can be found only by scanning the disks. Garbage collection, repair and
-    /// consistency checks ignore such a stripe. It is deleted only when its backup expires.
+    /// table, so it can be found only by scanning the disks. Garbage collection and consistency
+    /// checks ignore such a stripe. It is deleted only when its backup expires.
     pub fn is_backup(self) -> bool {
         self.meta_group == MetaGroupId::BACKUP_STRIPES
     }
