@@ -23,7 +23,7 @@ const DIGEST_PREFIX: &str = "digest ";
 /// A run's CPU time limit is `base + factor * load duration`. This constant holds `(base, factor)`.
 /// A run that exceeds the limit is considered stuck.
 const CPU_TIME_BASE_AND_LOAD_FACTOR: (Duration, u32) = (Duration::from_secs(60), 60);
-const CPU_TIME_PER_FILLED_DISK: Duration = Duration::from_secs(100);
+const CPU_TIME_PER_FILLED_DISK: Duration = Duration::from_secs(150);
 /// Maximum number of operations that are printed from the history of one key.
 const PRINTED_OPERATIONS_MAX: usize = 40;
 

@@ -15,9 +15,9 @@ use tenfour_report::space::SpaceUsage;
 use tenfour_report::stripes::fetch_stored_bytes;
 
 /// The `segment` and `capacity` options of the disks of a cluster that is to be filled: nearly the
-/// smallest segments, and the fewest with which a disk has two spare ones.
+/// smallest segments, and the fewest with which a disk keeps a reserve for repacking.
 pub const SMALL_SEGMENT: &str = "4352KiB";
-pub const SMALL_CAPACITY: &str = "68MiB";
+pub const SMALL_CAPACITY: &str = "136MiB";
 
 const BUCKET: &str = "filler";
 const SMALL_OBJECT_BYTES: u64 = 60_000;
@@ -110,7 +110,8 @@ impl Filler {
             let limits = HealthTimeLimits::for_monitoring_check();
             let health = ClusterHealth::collect(&self.metadata, limits).await?;
             let tolerance = health.tolerated_machine_losses();
-            Ok((tolerance < Some(1)).then(|| format!("{tolerance:?} hosts may be lost")))
+            let describe = || format!("no host may be lost; {}", describe_usage(&health));
+            Ok((tolerance < Some(1)).then(describe))
         })
         .await
         .context("repair did not finish, although the data fits")?;
@@ -169,6 +170,14 @@ impl Filler {
         result.with_context(|| format!("failed to delete {key}"))?;
         Ok(())
     }
+}
+
+fn describe_usage(health: &ClusterHealth) -> String {
+    let disks = health.status.disks.values().flatten();
+    let usages: Vec<String> = disks
+        .map(|disk| format!("{} {} KiB", disk.disk, disk.used_bytes >> 10))
+        .collect();
+    format!("the disks hold {}", usages.join(", "))
 }
 
 /// Returns the capacity for shards, once every node has reported its disks.

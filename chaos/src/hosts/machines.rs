@@ -215,18 +215,9 @@ impl SimulatedHosts {
         Ok(())
     }
 
-    pub(super) fn has_exited_process(&mut self, host_number: u32) -> bool {
-        let processes = self.processes_by_host.entry(host_number).or_default();
-        processes
-            .iter_mut()
-            .any(|process| matches!(process.try_wait(), Ok(Some(_))))
-    }
-
     /// Kills all processes of a host with SIGKILL.
     pub(super) async fn kill_host(&mut self, host_number: u32) -> Result<()> {
         let mut children = std::mem::take(self.processes_by_host.entry(host_number).or_default());
-        // A process that is known to have exited has no id.
-        children.retain(|child| child.id().is_some());
         children.iter_mut().try_for_each(Child::start_kill)?;
         for mut child in children {
             child.wait().await?;

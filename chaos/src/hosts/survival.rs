@@ -155,22 +155,16 @@ async fn clone_node(hosts: &mut SimulatedHosts, workload: &Workload) -> Result<(
     hosts.start_clone(VICTIM, CLONE_HOST)?;
     workload.wait_for_puts().await;
     hosts.kill_host(VICTIM).await?;
+    // A rejected copy serves only after a restart.
+    hosts.kill_host(CLONE_HOST).await?;
+    hosts.start_clone(VICTIM, CLONE_HOST)?;
     sleep(OUTAGE_TIME).await;
-    // The rejected copy may exit. Restart it, as a supervisor would.
-    if hosts.has_exited_process(CLONE_HOST) {
-        hosts.kill_host(CLONE_HOST).await?;
-        hosts.start_clone(VICTIM, CLONE_HOST)?;
-    }
-    sleep(OUTAGE_TIME).await;
+    workload.wait_for_puts().await;
     hosts.start_host(VICTIM)?;
     workload.wait_for_puts().await;
     hosts.kill_host(CLONE_HOST).await?;
-    sleep(OUTAGE_TIME).await;
-    if hosts.has_exited_process(VICTIM) {
-        hosts.kill_host(VICTIM).await?;
-        hosts.start_host(VICTIM)?;
-    }
-    Ok(())
+    hosts.kill_host(VICTIM).await?;
+    hosts.start_host(VICTIM)
 }
 
 async fn tear_records(hosts: &mut SimulatedHosts, workload: &Workload) -> Result<()> {
