@@ -526,7 +526,9 @@ if __name__ == "__main__":
     arguments = parser.parse_args()
     harness.package(arguments.native)
     import check_files  # noqa: F401 - registers its checks
+    import check_fsspec  # noqa: F401 - registers its checks
     import check_kv_cache  # noqa: F401 - registers its checks
+    import check_profiles  # noqa: F401 - registers its checks
     import tenfour
     import tenfour.safetensors
     from tenfour.fs import TenfourFileSystem

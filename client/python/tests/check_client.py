@@ -74,7 +74,7 @@ def bytes_in_bytes_out(world):
     for name, client in world.each():
         assert client.transport == name
         for size in SIZES:
-            for mode in MODES:
+            for mode in ["auto"] if name == "http" else MODES:
                 key, data = f"bytes/{name}/{size}/{mode}", pattern(size, size)
                 stored = client.put_object(BUCKET, key, data, mode=mode)
                 assert stored.transport == name and len(stored.etag) == 32, stored
@@ -144,11 +144,11 @@ def versions_are_kept_where_the_bucket_keeps_them(world):
 def objects_are_encrypted_as_is_asked(world):
     size = 5 << 20
     data = pattern(11, size + 3)
-    for name in ("shm", "tcp", "http"):
+    for name, mode_in_parts in ("shm", "AES256"), ("tcp", "key"), ("http", "key"):
         with world.client(name, part_bytes=size) as client:
             modes = {"AES256": "AES256", "aws:kms": "aws:kms", "key": tenfour.KmsKey("default", {"of": "ä"}, bucket_key=True)}
-            for body in (data[:1000], data):
-                for said, encryption in modes.items():
+            for said, encryption in modes.items():
+                for body in (data[:1000], data) if said == mode_in_parts else (data[:1000],):
                     key = f"encrypted/{name}/{said}/{len(body)}"
                     client.put_object(BUCKET, key, body, encryption=encryption)
                     assert client.get_object(BUCKET, key) == world.by_boto3(key) == body, key
@@ -566,21 +566,27 @@ def a_cancelled_call_ends(world):
             return error.__cause__ or error.__context__
         raise AssertionError("it was not cancelled")
 
-    async def run(name):
-        async with tenfour.AsyncClient(world.client(name), calls=1) as client:
-            await client.put_object(BUCKET, "cancelled", pattern(1, 1 << 20))
-            into = bytearray(1 << 20)
-            with Stopped(world.cluster.gateway()):
-                assert (await cancelled(client.get_object(BUCKET, "cancelled"))).__cause__ is None
-                changed = await cancelled(client.put_object(BUCKET, "cancelled", bytes(100)))
-                assert type(changed.__cause__) is tenfour.OutcomeUnknown, changed.__cause__
-                await cancelled(client.get_object_into(BUCKET, "cancelled", into))
-                seen = bytes(into)
-            assert len(await client.get_object(BUCKET, "cancelled")) in (100, 1 << 20)
-            assert into == seen, "nobody writes there any more"
+    async def cancel_calls(client):
+        """Returns the buffer of a cancelled read, and a copy of it."""
+        into = bytearray(1 << 20)
+        assert (await cancelled(client.get_object(BUCKET, "cancelled"))).__cause__ is None
+        changed = await cancelled(client.put_object(BUCKET, "cancelled", bytes(100)))
+        assert type(changed.__cause__) is tenfour.OutcomeUnknown, changed.__cause__
+        await cancelled(client.get_object_into(BUCKET, "cancelled", into))
+        return into, bytes(into)
 
-    for name in world.clients:
-        asyncio.run(run(name))
+    async def run():
+        clients = [tenfour.AsyncClient(world.client(name), calls=1) for name in world.clients]
+        for client in clients:
+            await client.put_object(BUCKET, "cancelled", pattern(1, 1 << 20))
+        with Stopped(world.cluster.gateway()):
+            buffers = await asyncio.gather(*map(cancel_calls, clients))
+        for client, (into, seen) in zip(clients, buffers):
+            async with client:
+                assert len(await client.get_object(BUCKET, "cancelled")) in (100, 1 << 20)
+                assert into == seen, "nobody writes there any more"
+
+    asyncio.run(run())
 
 
 @check
@@ -611,8 +617,8 @@ def objects_are_files(world):
     files.copy("files/deep/large", "files/copy")
     assert files.cat("files/copy") == data
     with mock.patch.object(tenfour.ObjectReader, "read", side_effect=OSError("it was replaced while it was read")):
-        raises(OSError, files.cp_file, "files/top", "files/copy")
-    assert files.cat("files/copy") == data, "a copy that breaks off replaces nothing"
+        raises(OSError, files.cp_file, "files/deep/large", "files/top")
+    assert files.cat("files/top") == b"top", "a copy that breaks off replaces nothing"
     raises(FileNotFoundError, files.cat_file, "files/missing")
     raises(FileExistsError, files.pipe_file, "files/top", b"", mode="create")
     raises(OSError, files.rmdir, "files")

@@ -17,8 +17,10 @@ import zipfile
 from pathlib import Path
 from unittest import mock
 
+import fsspec
 import harness
 import tenfour
+import tenfour.fs
 import tenfour.safetensors
 import tenfour.torch
 import torch
@@ -436,6 +438,9 @@ class Forgetful:
     def in_this_process(self):
         return self
 
+    def release_registrations(self):
+        pass
+
     def get_object(self, *arguments):
         return self.client.get_object(*arguments)
 
@@ -481,6 +486,56 @@ def quick_large_checkpoints_are_sent_in_place(client, address):
     assert tensor.untyped_storage().resizable()
     assert torch.equal(only_archive(client, "large"), tensor)
     assert torch.equal(load(client, "large", blank({"w": tensor}))["w"], tensor)
+
+
+@check
+def quick_tensors_are_left_as_by_pytorch(client, address):
+    def load_and_describe(reader):
+        state = {name: torch.nn.Parameter(torch.zeros_like(tensor)) for name, tensor in saved.items()}
+        losses = [(parameter * parameter).sum() for parameter in state.values()]
+        checkpoint.load(state, storage_reader=reader)
+        assert_same(state, saved)
+        for loss in losses:
+            harness.raises(RuntimeError, loss.backward)
+        return [(tensor.untyped_storage().resizable(), tensor._version, tensor.requires_grad, tensor.stride()) for tensor in state.values()]
+
+    saved = {"large": torch.rand(300, 300), "half": torch.rand(400, 400).bfloat16(), "strided": torch.rand(300, 400).t(), "small": torch.rand(3)}
+    save(client, "left", saved)
+    assert all(tensor.untyped_storage().resizable() for tensor in saved.values())
+    with tempfile.TemporaryDirectory() as directory:
+        checkpoint.save(saved, storage_writer=checkpoint.FileSystemWriter(directory, sync_files=False))
+        assert load_and_describe(tenfour.torch.CheckpointReader(client, BUCKET, "left")) == load_and_describe(checkpoint.FileSystemReader(directory))
+    client.put_object(BUCKET, "left/raw", bytes(12))
+    client.get_object_into(BUCKET, "left/raw", saved["small"])
+    assert saved["small"]._version == 1
+
+
+@check
+def quick_checkpoint_ids_may_be_urls(client, address):
+    client.create_bucket("by-url")
+    writer = tenfour.torch.CheckpointWriter(client, BUCKET)
+    for step, url in enumerate(["tenfour://by-url/a/b", "s3://by-url/a/b/", Path("tenfour://by-url/a/b")]):
+        checkpoint.save({"step": step}, checkpoint_id=url, storage_writer=writer)
+        assert load(client, "tenfour://by-url/a/b", {"step": -1}) == {"step": step}
+    assert client.exists_many("by-url", ["a/b/.metadata"]) == [True]
+    checkpoint.save({"step": 3}, checkpoint_id="plain", storage_writer=writer)
+    # Earlier releases took the URL for a key.
+    upload(client, "tenfour://by-url/old", objects_under(client, "plain"))
+    assert load(client, "tenfour://by-url/old", {"step": -1}) == {"step": 3}
+
+    fsspec.register_implementation("tenfour", tenfour.fs.TenfourFileSystem, clobber=True)
+    for step in 4, 5:
+        checkpoint.save({"step": step}, checkpoint_id="tenfour://by-url/fsspec")
+        state = {"step": -1}
+        checkpoint.load(state, checkpoint_id="tenfour://by-url/fsspec")
+        assert state == {"step": step}
+
+
+@check
+def quick_data_sets_skip_directory_markers(client, address):
+    client.put_many(BUCKET, {"marked/": b"", "marked/a/": b"", "marked/a/empty": b"", "marked/data/": b"x"})
+    assert tenfour.torch.MapDataset(client, BUCKET, "marked/").keys == ["marked/a/empty", "marked/data/"]
+    assert [len(item) for item in tenfour.torch.IterableDataset(client, BUCKET, "marked/")] == [0, 1]
 
 
 def upload_model(client):
@@ -541,6 +596,12 @@ def quick_guides_run_as_written(client, address):
     weights = upload_model(client)
     variables = run("model-loading.md")
     assert_same(variables["weights"], weights)
+    with torch.device("meta"):
+        tied = torch.nn.Sequential(torch.nn.Embedding(5, 3), torch.nn.Linear(3, 5, bias=False))
+        tied[1].weight = tied[0].weight
+    harness.raises(RuntimeError, variables["assign"], tied, {})
+    variables["assign"](tied, {"0.weight": torch.ones(5, 3)})
+    assert tied[1].weight is tied[0].weight and tied[1].weight.sum() == 15
     up, down, norm = weights.values()
     assert_same(variables["shards"], dict(zip(weights, [up[32:], down[:, 24:], norm])))
 

@@ -11,6 +11,7 @@ import io
 import math
 import os
 import pickle
+import re
 import uuid
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
@@ -26,10 +27,10 @@ from torch.distributed.checkpoint.storage import WriteResult  # type: ignore[imp
 
 from ._archive import CAN_FRAME, HEAD_BYTES, ArchiveBuffer, RawTensor, find_raw_tensor, is_raw
 from ._client import Client
-from ._numpy import as_memory
+from ._numpy import as_memory, mark_modified
 from ._tensor_upload import HOST_IN_PLACE_BYTES_MIN, TensorUploader
-from ._transfers import Job, run_jobs, to_buffer, wait_for_stream
-from .errors import NotFound, OutcomeUnknown
+from ._transfers import Job, alias_bytes, run_jobs, to_buffer, wait_for_stream
+from .errors import AccessDenied, NotFound, OutcomeUnknown
 
 __all__ = ["CheckpointReader", "CheckpointWriter"]
 
@@ -38,6 +39,8 @@ LARGE_BYTES_MIN = 256 << 10
 SHARED_BYTES_MAX = 8 << 20
 # Attempts of a write or delete whose outcome is unknown.
 ATTEMPTS_MAX = 5
+# pathlib reduces the two slashes to one.
+URL = re.compile(r"(?:tenfour|s3a?):/+([^/]+)/?(.*)", re.DOTALL)
 
 T = TypeVar("T")
 Resolved: TypeAlias = "Iterable[tuple[WriteItem, torch.Tensor | io.BytesIO]]"
@@ -84,19 +87,24 @@ class _Checkpoint:
 
     def __init__(self, client: Client, bucket: str, key: str = "", *, threads: int = 16) -> None:
         self.client = client
-        self.bucket = bucket
-        self.key = key
         self.threads = threads
+        self._default_bucket = bucket
+        self._locate(os.fspath(key))
         self._id = str(uuid.uuid4())
+
+    def _locate(self, checkpoint_id: str) -> None:
+        url = URL.fullmatch(checkpoint_id)
+        self._url = url and checkpoint_id
+        self.bucket, self.key = url.groups() if url else (self._default_bucket, checkpoint_id)
 
     def reset(self, checkpoint_id: str | os.PathLike[str] | None = None) -> None:
         if checkpoint_id:
-            self.key = os.fspath(checkpoint_id)
+            self._locate(os.fspath(checkpoint_id))
         self._id = str(uuid.uuid4())
 
     @property
     def checkpoint_id(self) -> str:
-        return self.key
+        return self._url or self.key
 
     @classmethod
     def validate_checkpoint_id(cls, checkpoint_id: str | os.PathLike[str]) -> bool:
@@ -116,6 +124,8 @@ class CheckpointWriter(_Checkpoint, dcp.StorageWriter):  # type: ignore[misc, un
 
     >>> torch.distributed.checkpoint.save(state, storage_writer=CheckpointWriter(client, "checkpoints", "step-1"))
 
+    Either may be a URL, ``tenfour://bucket/key`` or ``s3://bucket/key``, whose bucket then replaces ``bucket``.
+
     An existing checkpoint under that key is replaced atomically, and its objects are then deleted; to find them, its metadata is unpickled. The objects
     of an interrupted save remain under the key until you delete them.
     """
@@ -129,7 +139,7 @@ class CheckpointWriter(_Checkpoint, dcp.StorageWriter):  # type: ignore[misc, un
         self._uses_collectives = kwargs.get("use_collectives", True)
 
     def storage_meta(self) -> Any:
-        return dcp.metadata.StorageMeta(checkpoint_id=self.key, save_id=self._id)
+        return dcp.metadata.StorageMeta(checkpoint_id=self.checkpoint_id, save_id=self._id)
 
     def prepare_local_plan(self, plan: dcp.SavePlan) -> dcp.SavePlan:
         return plan
@@ -173,7 +183,10 @@ class CheckpointWriter(_Checkpoint, dcp.StorageWriter):  # type: ignore[misc, un
                     yield nbytes, partial(upload, path, *_serialize(path, values, nbytes))
 
         written: list[WriteResult] = []
-        run_jobs(self.threads, jobs(), written.extend)
+        try:
+            run_jobs(self.threads, jobs(), written.extend)
+        finally:
+            client.release_registrations()
         return _completed(written)
 
     def finish(self, metadata: dcp.Metadata, results: list[list[WriteResult]]) -> None:
@@ -236,11 +249,24 @@ class CheckpointReader(_Checkpoint, dcp.StorageReader):  # type: ignore[misc, un
         try:
             metadata: dcp.Metadata = pickle.loads(self.client.in_this_process().get_object(self.bucket, key))
         except NotFound as error:
-            raise NotFound(f"no checkpoint: failed to read {key!r} in the bucket {self.bucket!r}: {error}", error.code) from None
+            if not self._adopt_url_as_key(key):
+                raise NotFound(f"no checkpoint in the bucket {self.bucket!r}: {error}", error.code) from None
+            return self.read_metadata(*args, **kwargs)
         if hasattr(metadata, "storage_meta"):
             metadata.storage_meta = metadata.storage_meta or dcp.metadata.StorageMeta()
             metadata.storage_meta.load_id = self._id
         return metadata
+
+    def _adopt_url_as_key(self, metadata_key: str) -> bool:
+        """Earlier releases took a URL for a key. Switches to the checkpoint that they stored, if there is one."""
+        if self._url:
+            with contextlib.suppress(NotFound, AccessDenied):
+                self.client.in_this_process().head_object(self._default_bucket, f"{self._url.rstrip('/')}/{metadata_key.rpartition('/')[2]}")
+                self.bucket = self._default_bucket
+                self.key = self._url
+                self._url = None
+                return True
+        return False
 
     def set_up_storage_reader(self, metadata: dcp.Metadata, is_coordinator: bool, *args: Any, **kwargs: Any) -> None:
         self._locations: dict[Any, Any] = metadata.storage_data
@@ -278,7 +304,10 @@ class CheckpointReader(_Checkpoint, dcp.StorageReader):  # type: ignore[misc, un
                     target.copy_(value)
                 planner.commit_tensor(item, target)
 
-        run_jobs(self.threads, jobs(), commit)
+        try:
+            run_jobs(self.threads, jobs(), commit)
+        finally:
+            client.release_registrations()
         return _completed(None)
 
     def _find_raw_tensors(self, client: Client, items: dict[_Extent, list[ReadItem]]) -> dict[_Extent, RawTensor]:
@@ -313,7 +342,7 @@ class CheckpointReader(_Checkpoint, dcp.StorageReader):  # type: ignore[misc, un
             if rows is not None:
                 # The client may be unable to use this kind of CUDA allocation.
                 with contextlib.suppress(BufferError):
-                    self._read_into(client, source, to_buffer(rows))
+                    self._read_into(client, source, to_buffer(alias_bytes(rows)))
                     return [(item, rows)]
             rows = torch.empty(shape, dtype=tensor.dtype, device="cpu")
             self._read_into(client, source, rows)
@@ -321,6 +350,7 @@ class CheckpointReader(_Checkpoint, dcp.StorageReader):  # type: ignore[misc, un
 
         if target is not None and target.dtype == tensor.dtype and target.shape == item.lengths == shape:
             wait_for_stream(target)
+            mark_modified(target)
             return source.nbytes if target.is_cuda else 0, partial(read, target)
         return source.nbytes, partial(read, None)
 

@@ -21,7 +21,7 @@ from ._calls import blocking, result_of, steps_of, wait
 from ._encryption import METHOD, Encryption, headers_of
 from ._handle import ObjectHandle
 from ._native import NativeClient, NativeHandle, NativeUpload
-from .errors import BufferTooSmall, Error, PreconditionFailed, Unreachable
+from .errors import BufferTooSmall, Error, NamingKey, PreconditionFailed, Unreachable, with_key
 
 if TYPE_CHECKING:
     import numpy
@@ -185,6 +185,11 @@ class Listing:
     def is_prefix(self) -> bool:
         return self.size is None
 
+    @property
+    def _is_directory_marker(self) -> bool:
+        """Consoles and file system clients create such an object for an empty directory."""
+        return self.size == 0 and self.key.endswith("/")
+
 
 @dataclass(frozen=True)
 class Version:
@@ -203,17 +208,20 @@ class Version:
 class Upload:
     """A multipart upload, as returned by :meth:`Client.create_upload`. Its parts use space until it is completed or aborted."""
 
-    def __init__(self, native: NativeUpload) -> None:
+    def __init__(self, native: NativeUpload, key: str) -> None:
         self._native = native
+        self._naming_key = NamingKey(key)
 
     def put_part(self, number: int, data: Memory) -> None:
         """Stores part 1 to 10,000 from host or GPU memory. All but the last need at least 5 MiB. Threads may store different parts at once."""
         check_at_least("number", number, 1)
-        self._native.put_part(number, _numpy.as_memory(data))
+        with self._naming_key:
+            self._native.put_part(number, _numpy.as_memory(data))
 
     def complete(self, *, if_match: str | None = None, only_if_absent: bool = False) -> Stored:
         """Joins the parts that were stored, in the order of their numbers."""
-        return Stored(*self._native.complete(if_match, only_if_absent))
+        with self._naming_key:
+            return Stored(*self._native.complete(if_match, only_if_absent))
 
     def abort(self) -> None:
         """Deletes the parts, trying for up to 10 seconds."""
@@ -407,7 +415,8 @@ class Client:
         """
         stored_headers = _stored_headers(metadata, content_type, headers, encryption)
         memory = _numpy.as_memory(data)
-        return Stored(*await result_of(self._native.put(bucket, key, memory, stored_headers, if_match, only_if_absent, mode, _is_fast(etag))))
+        with NamingKey(key):
+            return Stored(*await result_of(self._native.put(bucket, key, memory, stored_headers, if_match, only_if_absent, mode, _is_fast(etag))))
 
     def create_upload(
         self,
@@ -421,7 +430,8 @@ class Client:
         etag: Literal["md5", "fast"] = "md5",
     ) -> Upload:
         """Starts a multipart upload, with options as for :meth:`put_object`."""
-        return Upload(NativeUpload(self._native, bucket, key, _stored_headers(metadata, content_type, headers, encryption), _is_fast(etag)))
+        with NamingKey(key):
+            return Upload(NativeUpload(self._native, bucket, key, _stored_headers(metadata, content_type, headers, encryption), _is_fast(etag)), key)
 
     @blocking
     async def get_object(
@@ -456,7 +466,8 @@ class Client:
                 del native
             return await self._get_changing(bucket, key, start, stop, version_id)
 
-        return await self._read_part(bucket, key, (start, stop), if_match, version_id, read)
+        with NamingKey(key):
+            return await self._read_part(bucket, key, (start, stop), if_match, version_id, read)
 
     async def _get_changing(self, bucket: str, key: str, start: int, stop: int | None, version_id: str | None) -> bytes:
         """Reads an object that changed between two requests, such as a busy log, with one GET into a buffer that allows for growth."""
@@ -488,12 +499,13 @@ class Client:
         ``buffer`` is a writable, contiguous buffer or array, which is filled in memory order, or a GPU array. If it is too small, the call raises
         :class:`tenfour.BufferTooSmall`. Do not access it during the call. After an error, its contents are unspecified.
         """
-        memory = _numpy.as_memory(buffer)
+        memory = _numpy.as_destination(buffer)
 
         async def read(start: int, stop: int | None, if_match: str | None) -> Read:
             return _to_read(await result_of(self._native.get_into((bucket, key, start, stop, if_match, version_id), memory)))
 
-        return await self._read_part(bucket, key, (start, stop), if_match, version_id, read)
+        with NamingKey(key):
+            return await self._read_part(bucket, key, (start, stop), if_match, version_id, read)
 
     async def _read_part(
         self,
@@ -560,7 +572,8 @@ class Client:
         Raises ``ValueError`` if the object's metadata does not describe an array of its size.
         """
         for replaced in range(REPLACED_MAX + 1):
-            first, response = await result_of(self._native.first((bucket, key, 0, None, None, version_id)))
+            with NamingKey(key):
+                first, response = await result_of(self._native.first((bucket, key, 0, None, None, version_id)))
             info = _object_info(response)
             array: numpy.ndarray[Any, Any]
             array, memory = _numpy.restore(info.metadata, info.size)
@@ -569,7 +582,8 @@ class Client:
                 return array
             try:
                 rest = memory[len(first) :]
-                await result_of(self._native.get_into((bucket, key, len(first), None, info.etag, version_id), rest))
+                with NamingKey(key):
+                    await result_of(self._native.get_into((bucket, key, len(first), None, info.etag, version_id), rest))
                 return array
             except PreconditionFailed:
                 if replaced == REPLACED_MAX:
@@ -596,7 +610,7 @@ class Client:
                     except Error as error:
                         outcome = error
                 if isinstance(outcome, Error) and not return_exceptions:
-                    raise _with_key(outcome, key)
+                    raise with_key(outcome, key)
                 results.append(outcome)
         return results
 
@@ -632,7 +646,7 @@ class Client:
 
         An item's error is returned in its place, including :class:`tenfour.BufferTooSmall` for an item that does not fit in the rest of the buffer.
         """
-        outcomes, missing_bytes, transport = await result_of(_native.get_many_into(self._native, bucket, _to_ranges(items), _numpy.as_memory(buffer)))
+        outcomes, missing_bytes, transport = await result_of(_native.get_many_into(self._native, bucket, _to_ranges(items), _numpy.as_destination(buffer)))
         reads = [outcome if isinstance(outcome, Error) else ItemRead(*outcome[:3], _object_info(outcome[3])) for outcome in outcomes]
         return BatchRead(reads, missing_bytes, transport)
 
@@ -660,7 +674,7 @@ class Client:
 
     @blocking
     async def delete_many(self, bucket: str, keys: Iterable[str], *, return_exceptions: bool = False) -> list[Error | None]:
-        """Deletes any number of objects, 32 at a time. Then raises the first error or, with ``return_exceptions``, returns each in its key's place."""
+        """Deletes any number of objects. Then raises the first error or, with ``return_exceptions``, returns each in its key's place."""
         keys = list(_reject_string(keys))
         outcomes = await result_of(_native.delete_many(self._native, bucket, keys))
         return outcomes if return_exceptions else _raise_first_error(outcomes, keys)
@@ -699,7 +713,8 @@ class Client:
         With ``one_sided``, the gateway first loads the object into its memory, and reads over ``shm`` and ``verbs`` then bypass its CPU. Where that
         is impossible, reads use requests: :attr:`ObjectHandle.mode` shows which applies, and :meth:`ObjectHandle.load` gives the reason.
         """
-        return _to_handle(_native.open_object(self._native, bucket, key, version_id, one_sided))
+        with NamingKey(key):
+            return _to_handle(_native.open_object(self._native, bucket, key, version_id, one_sided))
 
     @overload
     def open_many(self, bucket: str, keys: Iterable[str], *, one_sided: bool = False, return_exceptions: Literal[False] = False) -> list[ObjectHandle]: ...
@@ -743,7 +758,8 @@ class Client:
         """
         check_at_least("offset", offset, 0)
         stored_headers = _stored_headers(metadata, content_type, headers, encryption)
-        return Appended(*_native.append_object(self._native, bucket, key, offset, _numpy.as_memory(data), stored_headers, if_match))
+        with NamingKey(key):
+            return Appended(*_native.append_object(self._native, bucket, key, offset, _numpy.as_memory(data), stored_headers, if_match))
 
     def appender(
         self,
@@ -765,7 +781,8 @@ class Client:
         check_at_least("offset", offset or 0, 0)
         check_at_least("queue_bytes", queue_bytes, 1)
         stored_headers = _stored_headers(metadata, content_type, headers, encryption)
-        return Appender(_native.open_appender(self._native, bucket, key, offset, stored_headers, queue_bytes), bucket, key)
+        with NamingKey(key):
+            return Appender(_native.open_appender(self._native, bucket, key, offset, stored_headers, queue_bytes), bucket, key)
 
     def read_beyond(self, bucket: str, key: str, offset: int, *, timeout: float | None = None, max_bytes: int = 8 << 20) -> bytes:
         """Returns up to ``max_bytes`` from ``offset`` on, waiting for there to be any. The result is empty only after ``timeout`` seconds.
@@ -775,7 +792,8 @@ class Client:
         """
         check_at_least("offset", offset, 0)
         check_at_least("max_bytes", max_bytes, 1)
-        return _native.read_beyond(self._native, bucket, key, offset, max_bytes, timeout)
+        with NamingKey(key):
+            return _native.read_beyond(self._native, bucket, key, offset, max_bytes, timeout)
 
     def follow(self, bucket: str, key: str, offset: int = 0, *, idle_timeout: float | None = None, max_bytes: int = 8 << 20) -> Iterator[bytes]:
         """Yields the results of consecutive :meth:`read_beyond` calls, like ``tail -f``. Ends once nothing has arrived for ``idle_timeout`` seconds."""
@@ -789,7 +807,8 @@ class Client:
         return await self._head(bucket, key, version_id)
 
     async def _head(self, bucket: str, key: str, version_id: str | None) -> ObjectInfo:
-        return _object_info(await result_of(self._native.head(bucket, key, version_id)))
+        with NamingKey(key):
+            return _object_info(await result_of(self._native.head(bucket, key, version_id)))
 
     @blocking
     async def delete_object(
@@ -799,7 +818,8 @@ class Client:
 
         In a versioned bucket, this adds a delete marker and keeps the versions. With ``version_id``, it permanently deletes that version or marker.
         """
-        await result_of(self._native.delete(bucket, key, if_match, version_id))
+        with NamingKey(key):
+            await result_of(self._native.delete(bucket, key, if_match, version_id))
 
     def list_objects(
         self, bucket: str, prefix: str = "", *, delimiter: str = "", start_after: str | None = None
@@ -815,6 +835,13 @@ class Client:
             yield from sorted(page, key=lambda entry: entry.key.encode())
             if token is None:
                 return
+
+    def _has_keys(self, bucket: str, prefix: str) -> bool:
+        token = None
+        while True:
+            objects, _, token = self._native.list(bucket, prefix, "", None, token, 1)
+            if objects or token is None:
+                return bool(objects)
 
     def list_object_versions(
         self, bucket: str, prefix: str = "", *, delimiter: str = "", start_after: str | None = None
@@ -941,9 +968,9 @@ def _to_range(item: tuple[str, int | None, int | None]) -> tuple[str, int, int |
 def _to_range_and_memory(item: ItemInto) -> tuple[tuple[str, int, int | None], Any]:
     match item:
         case (key, buffer):
-            return (key, 0, None), _numpy.as_memory(buffer)
+            return (key, 0, None), _numpy.as_destination(buffer)
         case (key, buffer, start, stop):
-            return _to_range((key, start, stop)), _numpy.as_memory(buffer)
+            return _to_range((key, start, stop)), _numpy.as_destination(buffer)
     raise TypeError("an item must be (key, buffer) or (key, buffer, start, stop)")
 
 
@@ -984,14 +1011,8 @@ def _put_batches(objects: Objects) -> Iterator[list[tuple[str, Any]]]:
 def _raise_first_error(results: list[T], keys: Iterable[str]) -> list[T]:
     for key, result in zip(keys, results):
         if isinstance(result, Error):
-            raise _with_key(result, key)
+            raise with_key(result, key)
     return results
-
-
-def _with_key(error: Error, key: str) -> Error:
-    """Names the failed item in the error's message."""
-    error.args = (f"{error} (key {key!r})",)
-    return error
 
 
 def _to_handle(native: NativeHandle) -> ObjectHandle:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Literal, TypeAlias
+from typing import TYPE_CHECKING, Literal, TypeAlias, TypeVar
 
 from ._native import Call, NativeHandle
-from ._numpy import as_memory
+from ._numpy import as_destination
+from .errors import NamingKey
 
 if TYPE_CHECKING:
     from typing_extensions import Buffer
@@ -15,6 +16,7 @@ if TYPE_CHECKING:
 
 __all__ = ["ObjectHandle", "ReadMode"]
 
+T = TypeVar("T")
 ReadMode: TypeAlias = Literal["mapped", "rdma-read", "request", "unpinned", "closed"]
 
 
@@ -49,21 +51,25 @@ class ObjectHandle:
         """Returns ``length`` bytes from ``offset``, by default all of them. Like ``os.pread``, returns fewer at the end of the object."""
         _check_range(offset, length)
         result = self._native.read(offset, length)
-        return result if isinstance(result, bytes) else result.wait()
+        return result if isinstance(result, bytes) else self._wait(result)
 
     def read_into(self, offset: int, buffer: Buffer | Array | DeviceArray | CudaArray) -> int:
         """Fills a contiguous buffer or GPU array from ``offset``. Returns the number of bytes read, which is less only at the end of the object."""
         if offset < 0:
             raise ValueError(f"offset must not be negative, got {offset}")
-        result = self._native.read_into(offset, as_memory(buffer))
-        return result if isinstance(result, int) else result.wait()
+        result = self._native.read_into(offset, as_destination(buffer))
+        return result if isinstance(result, int) else self._wait(result)
 
     def read_each_into(self, items: Iterable[tuple[int, Memory]]) -> list[int]:
         """Like :meth:`read_into` for each ``(offset, buffer)``, 16 at a time. The buffers must not overlap. Raises the first error."""
-        return self._prepare_reads(items).wait()
+        return self._wait(self._prepare_reads(items))
+
+    def _wait(self, call: Call[T]) -> T:
+        with NamingKey(self.key):
+            return call.wait()
 
     def _prepare_reads(self, items: Iterable[tuple[int, Memory]]) -> Call[list[int]]:
-        reads = [(offset, as_memory(buffer)) for offset, buffer in items]
+        reads = [(offset, as_destination(buffer)) for offset, buffer in items]
         for offset, _ in reads:
             _check_range(offset, None)
         return self._native.read_each_into(reads)

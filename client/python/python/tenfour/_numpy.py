@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from numpy import ndarray
 
-__all__ = ["as_bytes", "as_memory", "describe", "reject_masked", "restore"]
+__all__ = ["as_bytes", "as_destination", "as_memory", "describe", "mark_modified", "reject_masked", "restore"]
 
 DTYPE, SHAPE, ORDER = "numpy-dtype", "numpy-shape", "numpy-order"
 DIMENSIONS_MAX = 64
@@ -84,6 +84,19 @@ def as_memory(buffer: Any) -> Any:
             if buffer.flags.c_contiguous or buffer.flags.f_contiguous:
                 return as_bytes(buffer) if buffer.nbytes else bytearray()
     return buffer
+
+
+def as_destination(buffer: Any) -> Any:
+    """Like :func:`as_memory`, for a buffer that is about to be overwritten."""
+    mark_modified(buffer)
+    return as_memory(buffer)
+
+
+def mark_modified(tensor: Any) -> None:
+    """Counts a write as an in-place operation does, so that autograd rejects a backward pass that needs the tensor's old values."""
+    torch = sys.modules.get("torch")
+    if torch is not None and isinstance(tensor, torch.Tensor) and not tensor.is_inference():
+        torch.autograd.graph.increment_version(tensor)
 
 
 def _tensor_as_bytes(tensor: Any) -> Any:

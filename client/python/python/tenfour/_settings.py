@@ -24,7 +24,7 @@ def resolve(given: Mapping[str, str | None], discover: bool, needs_address: bool
     environment: Mapping[str, str] = {} if profile else os.environ
     access_key = given["access_key"] or environment.get("AWS_ACCESS_KEY_ID")
     secret_key = given["secret_key"] or environment.get("AWS_SECRET_ACCESS_KEY")
-    session_token = given["session_token"] or (None if given["access_key"] else environment.get("AWS_SESSION_TOKEN"))
+    session_token = given["session_token"] or (None if given["access_key"] else environment.get("AWS_SESSION_TOKEN") or environment.get("AWS_SECURITY_TOKEN"))
     needs_keys = not access_key and not secret_key
     # A client with its own address and keys must not pick up the region of an unrelated profile.
     found = aws_settings(profile, needs_keys) if profile or discover or needs_address or needs_keys else {}

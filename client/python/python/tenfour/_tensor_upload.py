@@ -14,7 +14,7 @@ import torch  # type: ignore[import-not-found, unused-ignore]
 from ._archive import frame_tensor
 from ._client import Client
 from ._numpy import numpy
-from ._transfers import to_buffer
+from ._transfers import alias_bytes, to_buffer
 from ._writer import PART_BYTES_MIN
 from .errors import Error
 
@@ -36,10 +36,7 @@ class TensorUploader:
     def upload(self, key: str, tensor: torch.Tensor) -> int:
         """Stores a tensor for which ``is_raw`` holds, and returns the object's size."""
         head, tail = frame_tensor(tensor)
-        data = tensor.view(-1).view(torch.uint8)
-        if data.is_cpu:
-            # An alias, because Tensor.numpy() would prevent the caller's storage from ever being resized.
-            data = torch.from_dlpack(torch.to_dlpack(data))
+        data = alias_bytes(tensor)
         try:
             self._store(key, head, data, tail)
         except (BufferError, torch.cuda.OutOfMemoryError):

@@ -37,6 +37,17 @@ def wait_for_stream(tensor: Any) -> None:
         sys.modules["torch"].cuda.current_stream(tensor.device).synchronize()
 
 
+def alias_bytes(tensor: Any) -> Any:
+    """Returns a flat ``uint8`` view of a caller's contiguous tensor. Call ``release_registrations`` before the caller gets control again.
+
+    The client takes a CPU tensor's memory with ``Tensor.numpy()``, after which its storage can never be resized, as FSDP does. An alias takes that
+    restriction instead, but no longer keeps a cached registration valid.
+    """
+    torch = sys.modules["torch"]
+    data = tensor.view(-1).view(torch.uint8)
+    return torch.from_dlpack(torch.to_dlpack(data)) if data.is_cpu else data
+
+
 def to_buffer(tensor: Any) -> Any:
     """Returns a contiguous tensor in a form that any thread can pass to the client."""
     return _CudaBytes(tensor) if getattr(tensor, "is_cuda", False) else tensor

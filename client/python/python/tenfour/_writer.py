@@ -3,20 +3,17 @@
 from __future__ import annotations
 
 import contextlib
-import dis
-import inspect
 import io
-import logging
 import os
 import sys
 import threading
-import traceback
 from collections import deque
 from collections.abc import Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
 from ._client import Client, Stored, Upload
+from ._closing import CloseGuard, warn_unclosed
 from ._encryption import Encryption
 from ._numpy import as_memory
 from .errors import Error
@@ -84,7 +81,8 @@ class ObjectWriter(io.BufferedIOBase):
         self._buffered_bytes = 0
         self._size = 0
         self._failure: BaseException | None = None
-        self._earlier_exception = sys.exception()
+        self._close_error: BaseException | None = None
+        self._guard = CloseGuard(key)
         self._process = os.getpid()
 
     def writable(self) -> bool:
@@ -112,12 +110,16 @@ class ObjectWriter(io.BufferedIOBase):
             return view.nbytes
 
     def close(self) -> None:
-        """Publishes the object. When the call returns, the object is durable and visible."""
+        """Publishes the object, or raises. When the call returns, the object is durable and visible, unless the file was aborted."""
+        if not self._guard.skips_close() and (self.closed or not self._guard.discard_if_block_failed(self.abort)):
+            self._publish()
+
+    def _publish(self) -> None:
+        if self._close_error is not None:
+            raise self._close_error
         if self.closed:
             return
         try:
-            if is_leaving_failed_block(self._earlier_exception):
-                return
             self._upload_rest()
             with self._operation():
                 if self._upload is None:
@@ -125,6 +127,9 @@ class ObjectWriter(io.BufferedIOBase):
                 else:
                     self.stored = self._upload.complete(**self._conditions)
                     self._upload = None
+        except BaseException as error:
+            self._close_error = error
+            raise
         finally:
             self.abort()
 
@@ -138,7 +143,7 @@ class ObjectWriter(io.BufferedIOBase):
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         if kind is None:
-            self.close()
+            self._publish()
             return
         self.abort()
         # torch.save replaces the error of a write with one about its position in the archive.
@@ -148,8 +153,11 @@ class ObjectWriter(io.BufferedIOBase):
     def __del__(self) -> None:
         if not sys.is_finalizing():
             if self._process == os.getpid() and not self.closed and self._failure is None:
-                logging.getLogger(__name__).warning("%r was not stored, because its writer was never closed: use a `with` block", self._key)
+                warn_unclosed(self._key)
             self.abort()
+
+    def _dealloc_warn(self, _wrapper: object) -> None:
+        self._guard.is_wrapper_dropped = True
 
     @contextlib.contextmanager
     def _operation(self) -> Iterator[None]:
@@ -210,16 +218,3 @@ class ObjectWriter(io.BufferedIOBase):
         if upload is not None:
             with contextlib.suppress(Error):
                 upload.abort()
-
-
-def is_leaving_failed_block(earlier_exception: BaseException | None) -> bool:
-    """Returns whether the caller runs inside the ``__exit__`` of a ``with`` block that raised.
-
-    Text and compression wrappers, and ``fsspec.open``, close a file without passing on the exception. That an exception is being handled is not
-    enough: a file that is closed explicitly in an ``except`` clause must be stored. Nor does ``earlier_exception`` count, which was being handled when
-    the file, such as a crash report, was opened.
-    """
-    if sys.exception() in (None, earlier_exception):
-        return False
-    exit_call = dis.opmap["WITH_EXCEPT_START"]
-    return any(frame.f_code.co_code[frame.f_lasti] == exit_call for frame, _ in traceback.walk_stack(inspect.currentframe()))

@@ -30,6 +30,7 @@ class Error(Exception):
 
     code: str | None
     is_retryable: bool
+    _is_named = False
 
     def __init__(self, message: str, code: str | None = None, is_retryable: bool = False) -> None:
         super().__init__(message)
@@ -79,3 +80,25 @@ class Corrupt(Error):
 
 class ProtocolError(Error):
     """The peer violated the protocol, or is not a gateway that knows this user."""
+
+
+def with_key(error: Error, key: str) -> Error:
+    """Names the key in the error's message, once."""
+    if not error._is_named:
+        error._is_named = True
+        error.args = (f"{error} (key {key!r})",)
+    return error
+
+
+class NamingKey:
+    """Applies :func:`with_key` to the errors of a block."""
+
+    def __init__(self, key: str) -> None:
+        self._key = key
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        if isinstance(error, Error):
+            with_key(error, self._key)

@@ -24,9 +24,9 @@ from torch import distributed  # type: ignore[import-not-found, unused-ignore]
 from torch.utils import data  # type: ignore[import-not-found, unused-ignore]
 
 from ._checkpoint import CheckpointReader, CheckpointWriter
-from ._client import Client, _with_key
+from ._client import Client
 from ._numpy import as_memory
-from .errors import BufferTooSmall, Error
+from .errors import BufferTooSmall, Error, with_key
 
 __all__ = ["CheckpointReader", "CheckpointWriter", "IterableDataset", "MapDataset"]
 
@@ -78,17 +78,21 @@ class _ObjectReader:
         return items
 
 
+def _list_files(client: Client, bucket: str, prefix: str) -> Iterator[tuple[str, int]]:
+    return ((entry.key, entry.size or 0) for entry in client.list_objects(bucket, prefix) if not entry._is_directory_marker)
+
+
 def _to_tensor(key: str, body: bytes | Error) -> torch.Tensor:
     """Converts a result of a batch."""
     if isinstance(body, Error):
-        raise _with_key(body, key)
+        raise with_key(body, key)
     content = torch.empty(len(body), dtype=torch.uint8, device="cpu")
     memoryview(as_memory(content))[:] = body
     return content
 
 
 class MapDataset(data.Dataset):  # type: ignore[misc, type-arg, unused-ignore]
-    """A map-style data set of the objects under a prefix, in key order, or of the given ``keys``.
+    """A map-style data set of the objects under a prefix, in key order and without directory markers, or of the given ``keys``.
 
     An item is a tensor of the object's bytes, or the result of ``transform(key, tensor)``. Keys and sizes are listed once, when the data set is
     created. A ``DataLoader``'s batch is read with one ``get_many``. Objects of more than 1 MiB are read singly by up to ``threads`` threads.
@@ -108,7 +112,7 @@ class MapDataset(data.Dataset):  # type: ignore[misc, type-arg, unused-ignore]
     ) -> None:
         self._reader = _ObjectReader(client, bucket, transform, threads)
         if keys is None:
-            self._keys_and_sizes = [(entry.key, entry.size or 0) for entry in client.list_objects(bucket, prefix)]
+            self._keys_and_sizes = list(_list_files(client, bucket, prefix))
         else:
             # The sizes are unknown. An object that exceeds this guess takes another request.
             self._keys_and_sizes = [(key, 64 << 10) for key in keys]
@@ -154,10 +158,10 @@ class IterableDataset(data.IterableDataset):  # type: ignore[misc, type-arg, unu
         client = self._reader.client.in_this_process()
         worker = data.get_worker_info()
         workers, number = (worker.num_workers, worker.id) if worker else (1, 0)
-        listed = client.list_objects(self._reader.bucket, self._prefix)
+        listed = _list_files(client, self._reader.bucket, self._prefix)
         own = islice(listed, self._rank * workers + number, None, self._ranks * workers)
         reading: deque[Callable[[], Any]] = deque()
-        while batch := [(entry.key, entry.size or 0) for entry in islice(own, self._reader.threads)]:
+        while batch := list(islice(own, self._reader.threads)):
             reading.extend(self._reader.start(client, batch))
             while len(reading) > len(batch):
                 yield reading.popleft()()
