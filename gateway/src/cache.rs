@@ -37,7 +37,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tenfour_erasure::{crc64, crc64_combine, verify_blocks};
 use tenfour_ops::counters::{GatewayCounters, increment};
 use tenfour_types::limits::CRC_BLOCK_BYTES;
-use tenfour_types::{Digest, StripeId};
+use tenfour_types::{Digest, StripeId, invariant};
 
 /// Size of a page, which is the maximum size of a cached range.
 pub(crate) const PAGE_BYTES: usize = 1 << 20;
@@ -432,8 +432,13 @@ struct MemoryCharge {
 
 impl Drop for MemoryCharge {
     fn drop(&mut self) {
-        self.used_bytes
+        let previous_used_bytes = self
+            .used_bytes
             .fetch_sub(self.charged_bytes, Ordering::Relaxed);
+        invariant!(
+            previous_used_bytes >= self.charged_bytes,
+            "the cache's used bytes must include each live entry"
+        );
     }
 }
 

@@ -33,6 +33,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tenfour_encryption::PACKAGE_PLAINTEXT_BYTES;
 use tenfour_rdma::{Buffer, Frozen, Pool};
+use tenfour_types::invariant;
 use tenfour_types::limits::SHARD_BYTES_MAX;
 use tenfour_types::record::RECORD_BYTES_MAX;
 use tokio::time::{sleep, timeout};
@@ -271,8 +272,13 @@ impl AsRef<[u8]> for LentBytes {
 
 impl Drop for LentBytes {
     fn drop(&mut self) {
-        self.total_lent_bytes
+        let previously_lent_bytes = self
+            .total_lent_bytes
             .fetch_sub(self.data.len(), Ordering::Relaxed);
+        invariant!(
+            previously_lent_bytes >= self.data.len(),
+            "returned bytes must have been counted as lent"
+        );
     }
 }
 

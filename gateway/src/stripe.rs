@@ -24,7 +24,7 @@ use tenfour_erasure::{BlockSums, CodecError, crc64, crc64_combine, crc64_of_bloc
 use tenfour_rdma::{Buffer, Frozen};
 use tenfour_types::limits::{CRC_BLOCK_BYTES, TOTAL_SHARDS};
 use tenfour_types::record::{ShardHeader, payload_offset_bytes};
-use tenfour_types::{Digest, DiskId, Epoch, Shape, ShardIndex, StripeId};
+use tenfour_types::{Digest, DiskId, Epoch, Shape, ShardIndex, StripeId, invariant};
 
 /// Each shard starts this many bytes further into its buffer than the previous shard. If all 14
 /// shards had the same alignment modulo 4 KiB, they would evict each other from the L1 cache during
@@ -131,11 +131,18 @@ impl StripeBuilder {
 
     /// Marks the first `byte_count` bytes of the slice returned by `unfilled_space` as filled.
     pub(crate) fn mark_filled(&mut self, byte_count: usize) {
+        invariant!(
+            self.filled_bytes + byte_count <= self.geometry.data_bytes,
+            "a stripe must not be filled beyond its length"
+        );
         self.filled_bytes = (self.filled_bytes + byte_count).min(self.geometry.data_bytes);
     }
 
-    /// Appends bytes, ignoring any that do not fit.
     pub(crate) fn append(&mut self, mut bytes: &[u8]) {
+        invariant!(
+            self.filled_bytes + bytes.len() <= self.geometry.data_bytes,
+            "appended bytes must fit in the stripe, or they would be lost"
+        );
         while !bytes.is_empty() {
             let space = self.unfilled_space();
             let (prefix, rest) = bytes.split_at(bytes.len().min(space.len()));
@@ -153,6 +160,10 @@ impl StripeBuilder {
 
     /// Appends zeros up to `offset` in the stripe's data.
     pub(crate) fn pad_to(&mut self, offset: usize) {
+        invariant!(
+            self.filled_bytes <= offset,
+            "objects in a shared stripe must not overlap"
+        );
         while self.filled_bytes < offset {
             let missing_bytes = offset - self.filled_bytes;
             let space = self.unfilled_space();

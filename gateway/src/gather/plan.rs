@@ -5,7 +5,7 @@
 use std::ops::Range;
 use tenfour_erasure::geometry::{StripeGeometry, align_to_crc_blocks};
 use tenfour_types::limits::{DATA_SHARDS, TOTAL_SHARDS};
-use tenfour_types::{Shape, ShardIndex};
+use tenfour_types::{Shape, ShardIndex, invariant};
 
 /// The requested bytes of one data shard.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -89,6 +89,10 @@ pub(super) fn needed_ranges(geometry: StripeGeometry, range: Range<usize>) -> Ve
             shard_span.within.clone()
         };
         let block_range = align_to_crc_blocks(byte_range, geometry.shard_bytes);
+        invariant!(
+            shard_span.within.is_empty() || range_covers(&block_range, &shard_span.within),
+            "the verified blocks must cover each byte that a read returns"
+        );
         Some(ShardRange {
             shard_index: ShardIndex::new(shard_span.shard)?,
             payload_range: shard_span.within,

@@ -16,7 +16,7 @@ use tenfour_erasure::{block_sums, reconstruct_shortened};
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::limits::{DATA_SHARDS, TOTAL_SHARDS};
 use tenfour_types::record::shard_digest;
-use tenfour_types::{Shape, ShardIndex};
+use tenfour_types::{Shape, ShardIndex, invariant};
 
 /// Reconstructed blocks of a missing shard.
 pub(super) struct RebuiltBlocks {
@@ -31,6 +31,10 @@ impl Gather {
     pub(super) fn rebuild_missing_blocks(
         &mut self,
     ) -> Result<Option<Vec<RebuiltBlocks>>, GatherError> {
+        invariant!(
+            plan::has_enough_shards(&self.needed_ranges, &self.shard_states),
+            "a read may finish only once its blocks have arrived or can be reconstructed"
+        );
         let Some((range, missing_shards)) =
             plan::blocks_to_rebuild(&self.needed_ranges, &self.shard_states)
         else {

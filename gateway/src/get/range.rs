@@ -2,7 +2,7 @@
 
 use tenfour_metadata_client::api::ObjectView;
 use tenfour_ops::transfer::{ReadError, ReadRange};
-use tenfour_types::Body;
+use tenfour_types::{Body, invariant};
 
 /// Returns the byte range whose segments (data locations) to look up. The object's size is not
 /// known yet, so the range may be larger than the request. Returns `None` for a HEAD, which needs
@@ -24,9 +24,16 @@ pub(super) fn resolve_range(
     match requested_range {
         ReadRange::Head => Ok((0, 0)),
         ReadRange::Part(part_number) => part_range(view, part_number).ok_or(ReadError::NoSuchPart),
-        _ => requested_range
-            .to_byte_range(size)
-            .ok_or(ReadError::InvalidRange { size }),
+        _ => {
+            let (start, end) = requested_range
+                .to_byte_range(size)
+                .ok_or(ReadError::InvalidRange { size })?;
+            invariant!(
+                start <= end && end <= size,
+                "a resolved range must lie within the object"
+            );
+            Ok((start, end))
+        }
     }
 }
 

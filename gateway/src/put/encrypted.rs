@@ -17,6 +17,7 @@ use tenfour_encryption::{ExtentEncryptor, PACKAGE_PLAINTEXT_BYTES, TRAILER_BYTES
 use tenfour_erasure::geometry::StripeGeometry;
 use tenfour_ops::transfer::{ObjectSource, SourceError, WriteError};
 use tenfour_rdma::Buffer;
+use tenfour_types::invariant;
 use tokio::time::Instant;
 
 impl StripePlanner {
@@ -82,6 +83,10 @@ impl StripePlanner {
                 .shrink_to_filled()
                 .ok_or_else(|| log_internal_error(StripeError::BufferTooSmall))?;
         }
+        invariant!(
+            builder.is_full(),
+            "the ciphertext must fill its stripe, or stale memory would be stored"
+        );
         gateway_state
             .counters
             .encrypted_bytes

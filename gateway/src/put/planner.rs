@@ -15,7 +15,7 @@ use tenfour_encryption::{plaintext_bytes, stored_bytes};
 use tenfour_erasure::geometry::StripeGeometry;
 use tenfour_ops::transfer::{ObjectSource, SourceError, WriteError};
 use tenfour_rdma::Buffer;
-use tenfour_types::Shape;
+use tenfour_types::{Shape, invariant};
 use tokio::time::{Instant, timeout};
 
 /// Minimum planned length of a stripe when memory is scarce, in bytes. A stripe of this length is
@@ -95,6 +95,10 @@ impl StripePlanner {
         } else {
             object_bytes
         };
+        invariant!(
+            (1..=self.shape.data_bytes_max()).contains(&data_bytes),
+            "remaining data must yield a stripe, or the object would be truncated"
+        );
         StripeGeometry::with_shape(data_bytes, self.shape)
     }
 

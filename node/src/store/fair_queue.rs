@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use tenfour_types::flow::Flow;
+use tenfour_types::invariant;
 
 /// Shorter I/Os count as this long.
 const JOB_BYTES_MIN: u32 = 16 << 10;
@@ -66,6 +67,10 @@ impl<T> FairQueue<T> {
         let position = self
             .entries
             .partition_point(|entry| entry.start_tag <= start_tag);
+        invariant!(
+            cost.is_some() || position == self.entries.len(),
+            "a job without a cost, such as a delete, must not overtake another"
+        );
         self.entries.insert(
             position,
             Entry {

@@ -13,6 +13,7 @@ use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tenfour_types::invariant;
 
 /// Maximum number of background jobs per batch, which bounds the delay for the next foreground job.
 const BACKGROUND_BATCH_MAX: usize = 8;
@@ -102,6 +103,10 @@ impl<T> JobQueue<T> {
             let cost = cost_of(&job);
             state.foreground_jobs.push(job, cost);
         }
+        invariant!(
+            state.foreground_jobs.len() <= self.capacity_per_priority,
+            "a disk's queue must stay within its capacity"
+        );
         drop(state);
         self.job_available.notify_one();
         jobs.map(PushError::Full).collect()

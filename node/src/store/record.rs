@@ -26,7 +26,7 @@ use tenfour_erasure::{crc64, verify_blocks};
 use tenfour_types::record::{BLOCK_TABLE_OFFSET, RecordStamp, ShardHeader, payload_offset_bytes};
 use tenfour_types::shard_service::ShardError;
 pub use tenfour_types::shard_service::ShardKey;
-use tenfour_types::{Digest, ShardIndex, StripeId};
+use tenfour_types::{Digest, ShardIndex, StripeId, invariant};
 
 /// Block-aligned memory from which a record can be written directly, such as a pool buffer.
 pub trait RecordMemory: DerefMut<Target = [u8]> + Send + 'static {}
@@ -86,6 +86,10 @@ impl<M: RecordMemory> VerifiedRecord<M> {
     /// Writes the stamp into the record's memory. Returns false if it does not fit, in which case
     /// the record must not be written to disk.
     pub(super) fn write_stamp(&mut self, stamp: RecordStamp) -> bool {
+        invariant!(
+            stamp.record_bytes as usize == self.header.record_bytes(),
+            "a stamp must give its record's length, by which recovery finds the next record"
+        );
         stamp.write(crc64, &mut self.memory)
     }
 

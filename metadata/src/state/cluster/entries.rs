@@ -10,6 +10,7 @@ use crate::state::rows;
 use crate::table::{ScanControl, Space, Table, TableError};
 use serde::Serialize;
 use tenfour_metadata_client::api::cluster::ConfigKey;
+use tenfour_types::invariant;
 use tenfour_types::level::CONFIG_ENTRIES_LEVEL;
 use tenfour_types::limits::{CONFIG_ENTRIES_MAX, CONFIG_LOG_VERSIONS};
 
@@ -59,6 +60,10 @@ impl ClusterTxn<'_> {
             let entry_existed = self.has_entry(&key)?;
             if entry_existed != row.is_some() && key != ConfigKey::KeySlots {
                 let old_count = load_entry_count(self.table)?;
+                invariant!(
+                    !entry_existed || old_count > 0,
+                    "the entry count must include each stored config entry"
+                );
                 let new_count = if entry_existed {
                     old_count.saturating_sub(1)
                 } else {

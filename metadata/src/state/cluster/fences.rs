@@ -8,7 +8,7 @@ use crate::state::rows;
 use crate::table::{ScanControl, Space, Table, TableError, TableMut};
 use tenfour_metadata_client::api::cluster::{ClusterReply, ClusterSuccess};
 use tenfour_metadata_client::api::index::Fence;
-use tenfour_types::MetaGroupId;
+use tenfour_types::{MetaGroupId, invariant};
 
 /// Returns, in order, up to `max_fences` fences that `group_id` has not committed, each with its
 /// number. The leader of group 0 commits each fence to that group as `IndexCommand::Fence`. It then
@@ -22,7 +22,7 @@ pub fn pending_fences(
         tag::FENCE,
         last_committed_fence_number(table, group_id)? + 1,
     );
-    let mut fences = Vec::new();
+    let mut fences: Vec<(u64, Fence)> = Vec::new();
     rows::scan_prefix(
         table,
         Space::State,
@@ -36,6 +36,10 @@ pub fn pending_fences(
             Ok(ScanControl::Continue)
         },
     )?;
+    invariant!(
+        fences.is_sorted_by(|(number, _), (next_number, _)| number + 1 == *next_number),
+        "pending fences must have no gaps, because groups reject a fence that is out of order"
+    );
     Ok(fences)
 }
 

@@ -8,6 +8,7 @@ use crate::state::rows;
 use crate::table::{Space, Table, TableError};
 use serde::{Deserialize, Serialize};
 use tenfour_metadata_client::api::cluster::{BucketSettings, ClusterRejection, User};
+use tenfour_types::invariant;
 use tenfour_types::limits::{
     BUCKET_SETTINGS_EXEMPT_BYTES, OWNER_SETTINGS_BYTES_MAX, ROOT_SETTINGS_BYTES_MAX,
 };
@@ -90,6 +91,10 @@ pub(super) fn update_owner_usage(
         bucket_count,
         settings_bytes,
     } = load_owner_usage(txn.table, owner_access_key)?;
+    invariant!(
+        bucket_count >= old_usage.bucket_count,
+        "an owner's usage must count each bucket that it owns"
+    );
     let new_total_usage = OwnerUsage {
         bucket_count: (bucket_count + new_usage.bucket_count)
             .saturating_sub(old_usage.bucket_count),

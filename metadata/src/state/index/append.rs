@@ -20,6 +20,7 @@ use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::limits::OBJECT_BYTES_MAX;
 use tenfour_types::{
     Attributes, Body, Checksum, CommandId, ETag, EncryptionKind, Manifest, VersionId, Versioning,
+    invariant,
 };
 
 /// SDKs send these when the caller has named no content type.
@@ -154,6 +155,10 @@ fn extend(
         extents.clone(),
         crc,
     )?;
+    invariant!(
+        chunk.size == added_bytes,
+        "the new chunk must hold exactly the bytes that were added to the usage"
+    );
     // A SHA cannot be continued from its digest, so the object loses it.
     manifest.checksums = Vec::from_iter(concat_crcs([
         (manifest.size, manifest.checksums.first()),

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tenfour_metadata_client::api::index::{
     Event, EventBacklog, EventNotification, EventPage, IndexReply, IndexSuccess,
 };
-use tenfour_types::{Attributes, BucketId, Manifest, ObjectKey};
+use tenfour_types::{Attributes, BucketId, Manifest, ObjectKey, invariant};
 
 /// Maximum number of pending events per notification target in one metadata group.
 const BACKLOG_EVENTS_MAX: u64 = 100_000;
@@ -121,6 +121,10 @@ pub(super) fn remove_events(
         .iter()
         .filter(|key| dropped_keys.contains(*key))
         .count() as u64;
+    invariant!(
+        removed_keys.len() as u64 <= backlog.pending_count,
+        "a target's backlog must count each of its stored events"
+    );
     backlog.pending_count = backlog
         .pending_count
         .saturating_sub(removed_keys.len() as u64);

@@ -13,7 +13,7 @@ use crate::table::{ScanControl, Space, TableError};
 use tenfour_metadata_client::api::index::{
     Fence, IndexRejection, IndexReply, IndexSuccess, SlotMove, Watermark,
 };
-use tenfour_types::{CommandId, ConfigVersion, Epoch, LeaseId};
+use tenfour_types::{CommandId, ConfigVersion, Epoch, LeaseId, invariant};
 
 /// Maximum number of recorded replies that one watermark command deletes. Later watermark commands
 /// delete the rest. Replies are recorded so that a retried command gets the same outcome.
@@ -52,6 +52,7 @@ pub(super) fn apply(
     {
         reject!(split::check_key_slot_count(slots));
     }
+    let old_head = txn.head.clone();
     txn.head.last_fence_number = fence_number;
     match fence {
         Fence::Config(config_version) => {
@@ -185,6 +186,10 @@ pub(super) fn apply(
             },
         )?;
     }
+    invariant!(
+        txn.head.epoch >= old_head.epoch && txn.head.config_version >= old_head.config_version,
+        "a fence must not lower the group's epoch or config version"
+    );
     txn.head.save(txn.table)?;
     advance_release_floor(txn)?;
     Ok(Ok(IndexSuccess::Done))
@@ -254,6 +259,10 @@ fn prune_replies(
         .and_then(|key| keys::parse_command_id(key));
     lease_row.replies_pruned_below =
         last_pruned_command_id.map_or(end_sequence, |id| id.sequence + 1);
+    invariant!(
+        (start_sequence + 1..=end_sequence).contains(&lease_row.replies_pruned_below),
+        "pruning must make progress, and keep the replies that the gateway may still need"
+    );
     for key in pruned_keys {
         txn.table.remove(Space::Replies, &key);
     }

@@ -25,7 +25,8 @@ use tenfour_metadata_client::api::index::{
 };
 use tenfour_types::limits::{PART_BYTES_MIN, PARTS_MAX};
 use tenfour_types::{
-    Body, BucketId, CommandId, Extent, Manifest, ObjectKey, PartRef, StripeRow, UploadId, VersionId,
+    Body, BucketId, CommandId, Extent, Manifest, ObjectKey, PartRef, StripeRow, UploadId,
+    VersionId, invariant,
 };
 
 pub(super) fn create(
@@ -163,6 +164,10 @@ pub(super) fn complete(
     let current_object = CurrentObject::load(txn.table, bucket_and_key)?;
     reject!(current_object.check_precondition(precondition));
 
+    invariant!(
+        manifest.size <= all_parts_bytes,
+        "a completed object must not be larger than its upload's parts"
+    );
     let completed_row = CompletedUploadRow {
         manifest_version: command_id,
         etag: manifest.etag,

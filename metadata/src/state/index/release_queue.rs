@@ -6,7 +6,7 @@ use super::cache_release::CacheReleaseHead;
 use crate::state::keys::{self, tag};
 use crate::state::rows::{self, GroupHead, ReleaseItem, ReleaseQueueRow};
 use crate::table::{ScanControl, Space, Table, TableError};
-use tenfour_types::{BucketId, CommandId};
+use tenfour_types::{BucketId, CommandId, invariant};
 
 /// Item number of a cached version, which is queued under its own id because one command may evict
 /// many. The command that wrote the version uses lower numbers.
@@ -56,6 +56,10 @@ impl ReleaseQueue {
         item_number: u8,
         item: ReleaseItem,
     ) -> Result<(), TableError> {
+        invariant!(
+            self == Self::Cache || txn.log_index >= txn.head.freed_below_index,
+            "an item that is queued behind the release cursor would never be freed"
+        );
         let key = match (self, &item) {
             (Self::Cache, ReleaseItem::Version(version)) => {
                 keys::release_queue_item(txn.log_index, *version, CACHED_VERSION_ITEM_NUMBER)

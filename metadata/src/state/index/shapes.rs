@@ -11,7 +11,7 @@ use crate::state::rows;
 use crate::table::{Table, TableError, TableMut};
 use serde::{Deserialize, Serialize};
 use tenfour_metadata_client::api::index::{IndexReply, IndexSuccess, STRIPES_MAX, ShapeCounts};
-use tenfour_types::{StripeId, StripeRow};
+use tenfour_types::{StripeId, StripeRow, invariant};
 
 /// Maximum number of uncounted rows that a query counts itself, without storing the result.
 const ROWS_COUNTED_PER_QUERY_MAX: u32 = 512;
@@ -68,6 +68,10 @@ pub(super) fn adjust_shape_count(
         return Ok(());
     }
     let count = counter.counts.get_mut(row.shape());
+    invariant!(
+        count.checked_add_signed(count_delta).is_some(),
+        "the shape counts must include each stripe row that counting has passed"
+    );
     *count = count.saturating_add_signed(count_delta);
     counter.save(table)
 }

@@ -6,7 +6,8 @@ use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Space, Table, TableError};
 use serde::{Deserialize, Serialize};
-use tenfour_types::{BucketId, ConfigVersion, MetaGroupId, key_slot};
+use tenfour_types::limits::KEY_SLOTS;
+use tenfour_types::{BucketId, ConfigVersion, MetaGroupId, invariant, key_slot};
 
 /// The owner of each key slot, as of the last assignment that this metadata group has applied.
 pub(super) struct KeySlotMap {
@@ -40,6 +41,10 @@ impl KeySlotMap {
     }
 
     pub(super) fn save(&self, table: &mut dyn crate::table::TableMut) {
+        invariant!(
+            self.encoded_slot_owners.len() == 2 * usize::from(KEY_SLOTS),
+            "each key slot must have an owner"
+        );
         table.put(
             Space::State,
             keys::state(tag::KEY_SLOT_OWNERS),

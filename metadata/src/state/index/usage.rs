@@ -24,7 +24,7 @@ use tenfour_metadata_client::api::index::{
     BucketUsage, IndexRejection, IndexReply, IndexSuccess, QuotaShare, STRIPES_MAX,
     USAGE_BUCKETS_MAX, Usage,
 };
-use tenfour_types::{BucketId, MetaGroupId, UploadId};
+use tenfour_types::{BucketId, MetaGroupId, UploadId, invariant};
 
 /// Progress of the usage backfill.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -138,6 +138,10 @@ fn adjust_usage(
     added_usage: Usage,
 ) -> Result<(), TableError> {
     let stored_usage = load_bucket_usage(table, bucket)?;
+    invariant!(
+        stored_usage.used.saturating_add(added_usage).objects >= removed_usage.objects,
+        "a bucket's usage must count each object that is removed from it"
+    );
     save_bucket_usage(
         table,
         bucket,

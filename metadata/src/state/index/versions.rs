@@ -31,6 +31,7 @@ use tenfour_metadata_client::api::index::{
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{
     Attributes, BucketId, CommandId, Manifest, ObjectKey, VersionId, VersionRef, Versioning,
+    invariant,
 };
 
 pub(super) type BucketAndKey<'a> = (BucketId, &'a ObjectKey);
@@ -237,6 +238,10 @@ fn add_version(
         .max(txn.log_index)
         .max(new_version.attributes.id.sequence);
     let version_id = VersionId::new(sequence, nonce);
+    invariant!(
+        version_id.is_null() != is_versioning_enabled,
+        "a new version must be the null version exactly if versioning is not enabled"
+    );
 
     if let Some(null_version) = prior_versions.null_version {
         remove_version_row(txn, command_id, bucket_and_key, null_version)?;
@@ -296,6 +301,10 @@ pub(super) fn insert_version_row(
     row: &VersionRow,
     is_current: bool,
 ) -> Result<(), TableError> {
+    invariant!(
+        !(is_current && row.attributes.is_marker),
+        "a delete marker must not be stored as the current object"
+    );
     replication_hooks::on_version_added(txn, bucket_and_key, row)?;
     let row_key = row.row_key(bucket_and_key, is_current);
     usage::record_change(

@@ -10,6 +10,7 @@ use crate::store::index::{ROWS_BEFORE_CHECKPOINT, ROWS_IN_MEMORY_MAX};
 use crate::store::record::RecordMemory;
 use crate::store::space::SpaceState;
 use std::time::{Duration, Instant};
+use tenfour_types::invariant;
 
 /// A checkpoint is due once the log has advanced by this many segments since the last checkpoint.
 const SEGMENTS_BETWEEN_CHECKPOINTS_MAX: u64 = 16;
@@ -62,6 +63,10 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         if state.pending_checkpoint.is_some() {
             return false;
         }
+        invariant!(
+            state.next_sequence <= self.next_sequence,
+            "the appender must not reuse sequence numbers that a checkpoint covers"
+        );
         let log_end_position = state.log_end_position();
         state.pending_checkpoint = self
             .shared

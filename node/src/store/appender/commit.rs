@@ -20,6 +20,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tenfour_types::bugs::{Bug, is_planted};
+use tenfour_types::invariant;
 use tenfour_types::shard_service::ShardError;
 
 /// Proof of durability: `fdatasync` returned after the write, and the disk's directory still
@@ -111,8 +112,26 @@ impl<F, M: RecordMemory> UnwrittenBatch<F, M> {
             row,
             replaced_row,
         };
+        invariant!(
+            self.position
+                .as_ref()
+                .is_some_and(
+                    |position| position.offset as usize + self.total_bytes == row.offset as usize
+                ),
+            "a record must be indexed at the offset at which its batch writes it"
+        );
+        invariant!(
+            self.pending_writes
+                .last()
+                .is_none_or(|previous| previous.index_update.row.sequence < row.sequence),
+            "sequence numbers must increase with log position"
+        );
         self.total_bytes += record.bytes().len();
-        self.pending_keys.insert(index_update.key);
+        let is_new_key = self.pending_keys.insert(index_update.key);
+        invariant!(
+            is_new_key,
+            "a batch must hold at most one record of a shard"
+        );
         self.pending_writes.push(PendingWrite {
             record,
             index_update,
@@ -127,6 +146,10 @@ impl<F, M: RecordMemory> UnwrittenBatch<F, M> {
         shared: &SharedDiskState<D>,
     ) -> Result<WrittenBatch<F, M>, FailedBatch<M>> {
         let Some(position) = &self.position else {
+            invariant!(
+                self.pending_writes.is_empty(),
+                "only a batch of duplicates may be acknowledged without a write"
+            );
             return Ok(WrittenBatch(self));
         };
         let record_buffers: Vec<&[u8]> = self

@@ -12,6 +12,7 @@ use crate::store::record::{RecordMemory, Tombstone, VerifiedRecord};
 use crate::store::space::AllocationPurpose;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::SyncSender;
+use tenfour_types::invariant;
 use tenfour_types::record::RecordStamp;
 use tenfour_types::shard_service::ShardError;
 
@@ -98,6 +99,10 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             }) {
                 return Err(ShardError::Malformed);
             }
+            invariant!(
+                segment_number != record_to_move.row.segment_number,
+                "compaction must move a record out of its segment"
+            );
             let row = IndexRow {
                 segment_number,
                 offset,
@@ -111,6 +116,10 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             });
             offset += record_bytes;
         }
+        invariant!(
+            offset - position.offset == total_bytes,
+            "moved records must fill exactly the log space that was allocated for them"
+        );
         self.next_sequence = first_stamp.sequence_number + index_updates.len() as u64;
         let record_buffers: Vec<&[u8]> = records_to_move
             .iter()
