@@ -9,6 +9,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tenfour_metadata_client::{ConfigScope, Metadata, MetadataClientOptions, MetadataError};
+use tenfour_report::quorum::Outage;
 use tenfour_types::{Level, LogLimiter, TimeScale, WireEncryption};
 use tokio::time::{Instant, sleep};
 
@@ -166,31 +167,41 @@ pub fn connect(section: &ClusterSection) -> BoxFuture<'_, Result<Metadata>> {
     Box::pin(connect_with_scope(section, ConfigScope::Full))
 }
 
+/// Returns a client that has not contacted the replicas, and so works without a majority.
+pub fn unconnected(section: &ClusterSection) -> Result<Metadata> {
+    Ok(Metadata::unconnected(&client_options(section)?))
+}
+
+fn client_options(section: &ClusterSection) -> Result<MetadataClientOptions> {
+    Ok(MetadataClientOptions::new(
+        section.cluster_id()?,
+        section.read_cluster_key()?,
+        section.metadata.clone(),
+    ))
+}
+
 async fn connect_with_scope(section: &ClusterSection, scope: ConfigScope) -> Result<Metadata> {
-    let client_options = MetadataClientOptions {
-        cluster: section.cluster_id()?,
-        cluster_key: section.read_cluster_key()?,
-        replica_addresses: section.metadata.clone(),
-        timeout: Duration::from_secs(10),
+    let error = match Metadata::connect_with_scope(client_options(section)?, scope).await {
+        Ok(metadata) => return Ok(metadata),
+        Err(error) => error,
     };
     let replica_addresses: Vec<String> = section.metadata.iter().map(ToString::to_string).collect();
     let replica_list = replica_addresses.join(", ");
-    Metadata::connect_with_scope(client_options, scope)
-        .await
-        .map_err(|error| {
-            let message = match &error {
-                MetadataError::ClusterMismatch(_) => format!(
-                    "the metadata replicas at {replica_list} rejected this process: check that `id`, \
-                 `wire_encryption` and the key in {} match the replicas' settings",
-                    section.key_file.display()
-                ),
-                _ => format!(
-                    "no majority of the metadata replicas responded at {replica_list}: check that they are running \
-                 and reachable (a single-machine cluster is started with `tenfour up`)"
-                ),
-            };
-            anyhow::Error::new(error).context(message)
-        })
+    let message = if matches!(error, MetadataError::ClusterMismatch(_)) {
+        format!(
+            "the metadata replicas at {replica_list} rejected this process: check that `id`, \
+             `wire_encryption` and the key in {} match the replicas' settings",
+            section.key_file.display()
+        )
+    } else if let Some(outage) = Outage::detect(&unconnected(section)?).await {
+        format!(
+            "{outage}; check that all are running and reachable (a single-machine cluster is \
+             started with `tenfour up`)"
+        )
+    } else {
+        format!("failed to connect to the metadata replicas at {replica_list}")
+    };
+    Err(anyhow::Error::new(error).context(message))
 }
 
 /// Like [`connect`], but retries for up to `max_wait`, until a replica responds and the cluster is

@@ -402,3 +402,53 @@ tests:
             exp_annotations:
               summary: "Metadata replica 1 takes 200ms to flush its Raft log"
               description: "Every PUT waits for a majority of the replicas. Check whether this replica's disk is slow or shared with another workload."
+  # Findings: each alert is silent while its series is 0.
+  - name: findings
+    interval: 1m
+    input_series:
+      - {series: 'tenfour_metadata_answers{job="tenfour", instance="a:9014"}', values: '1x400'}
+      - {series: 'tenfour_health_finding{job="tenfour", instance="a:9014", kind="nodes"}', values: '0x20 1x380'}
+      - {series: 'tenfour_health_finding{job="tenfour", instance="a:9014", kind="writes_fail"}', values: '0x20 1x380'}
+      - {series: 'tenfour_health_finding{job="tenfour", instance="a:9014", kind="metadata_replicas"}', values: '0x20 1x380'}
+      - {series: 'tenfour_health_finding{job="tenfour", instance="a:9014", kind="metadata_space"}', values: '0x20 1x380'}
+      - {series: 'tenfour_health_finding{job="tenfour", instance="a:9014", kind="backups"}', values: '0x20 1x380'}
+      - {series: 'tenfour_health_finding{job="tenfour", instance="a:9014", kind="cloned_node"}', values: '0x20 1x380'}
+      - {series: 'tenfour_health_finding{job="tenfour", instance="a:9014", kind="unverified_disk"}', values: '0x20 1x380'}
+      - {series: 'tenfour_health_finding{job="tenfour", instance="a:9014", kind="broken_link"}', values: '0x20 1x380'}
+      - {series: 'tenfour_health_finding{job="tenfour", instance="a:9014", kind="wrong_clock"}', values: '0x20 1x380'}
+      - {series: 'tenfour_health_finding{job="tenfour", instance="a:9014", kind="job_paused"}', values: '0x20 1x380'}
+      - {series: 'tenfour_health_finding{job="tenfour", instance="a:9014", kind="job_failing"}', values: '0x20 1x380'}
+      - {series: 'tenfour_health_finding{job="tenfour", instance="a:9014", kind="job_panicked"}', values: '0x20 1x380'}
+      - {series: 'tenfour_health_finding{job="tenfour", instance="a:9014", kind="maintenance"}', values: '0x20 1x380'}
+      - {series: 'tenfour_health_finding{job="tenfour", instance="a:9014", kind="repair_stalled"}', values: '0x20 1x380'}
+      - {series: 'tenfour_health_finding{job="tenfour", instance="a:9014", kind="process_warning"}', values: '0x20 1x380'}
+      - {series: 'tenfour_health_finding{job="tenfour", instance="a:9014", kind="metadata_rack"}', values: '0x20 1x380'}
+      - {series: 'tenfour_health_finding{job="tenfour", instance="a:9014", kind="space"}', values: '0x20 1x380'}
+      - {series: 'tenfour_health_finding{job="tenfour", instance="a:9014", kind="slow_disk"}', values: '0x20 1x380'}
+      - {series: 'tenfour_health_finding{job="tenfour", instance="a:9014", kind="silent_gateway"}', values: '0x20 1x380'}
+      - {series: 'tenfour_health_finding{job="tenfour", instance="a:9014", kind="stripes_not_counted"}', values: '0x20 1x380'}
+      - {series: 'tenfour_health_finding{job="tenfour", instance="a:9014", kind="damaged_shards"}', values: '0x20 1x380'}
+      - {series: 'tenfour_health_finding{job="tenfour", instance="a:9014", kind="wide_stripes"}', values: '0x20 1x380'}
+      - {series: 'tenfour_health_finding{job="tenfour", instance="a:9014", kind="collection_suspended"}', values: '0x20 1x380'}
+      - {series: 'tenfour_health_finding{job="tenfour", instance="a:9014", kind="events"}', values: '0x20 1x380'}
+      - {series: 'tenfour_health_finding{job="tenfour", instance="a:9014", kind="replication"}', values: '0x20 1x380'}
+      - {series: 'tenfour_health_finding{job="tenfour", instance="a:9014", kind="import"}', values: '0x20 1x380'}
+    promql_expr_test:
+      - {expr: 'count(ALERTS{kind!=""})', eval_time: 20m, exp_samples: []}
+      - {expr: 'count(ALERTS{kind!="", alertstate="firing"})', eval_time: 400m, exp_samples: [{labels: '{}', value: 26}]}
+  - name: a more specific alert replaces that of a finding
+    interval: 1m
+    input_series:
+      - {series: 'tenfour_metadata_answers{job="tenfour", instance="a:9014"}', values: '1x60'}
+      - {series: 'tenfour_node_up{job="tenfour", instance="a:9014", node="1", rack="r"}', values: '0x60'}
+      - {series: 'tenfour_health_finding{job="tenfour", instance="a:9014", kind="nodes"}', values: '1x60'}
+      - {series: 'tenfour_health_finding{job="tenfour", instance="a:9014", kind="metadata_space"}', values: '2x60'}
+    alert_rule_test:
+      - {eval_time: 30m, alertname: TenfourRedundancyReduced, exp_alerts: []}
+      - eval_time: 30m
+        alertname: TenfourHealthCritical
+        exp_alerts:
+          - exp_labels: {severity: "page", job: "tenfour", instance: "a:9014", kind: "metadata_space"}
+            exp_annotations:
+              summary: "The cluster's health is critical: metadata_space"
+              description: "Run `tenfour status` for the details, and what to do."

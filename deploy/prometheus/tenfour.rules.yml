@@ -177,3 +177,195 @@ groups:
         annotations:
           summary: "Metadata replica {{ $labels.replica }} takes {{ $value | humanizeDuration }} to flush its Raft log"
           description: "Every PUT waits for a majority of the replicas. Check whether this replica's disk is slow or shared with another workload."
+  # One alert for each kind of finding of `tenfour status`. Some stay silent while a more specific alert above is active.
+  - name: tenfour-findings
+    rules:
+      - alert: TenfourHealthCritical
+        expr: tenfour_health_finding{kind!="writes_fail"} == 2 unless on(job, instance) ALERTS{alertname=~"Tenfour(ObjectsUnreadable|NoNodeMayBeLost|NoDiskMayBeLost|MetadataAtRisk|MetadataSilent|NearlyFull|WritesFail)"}
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: "The cluster's health is critical: {{ $labels.kind }}"
+          description: "Run `tenfour status` for the details, and what to do."
+      - alert: TenfourRedundancyReduced
+        expr: tenfour_health_finding{kind="nodes"} > 0 unless on(job, instance) ALERTS{alertname=~"Tenfour(NodeDown|DiskOut)"}
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: Objects survive fewer failures than planned
+          description: "Run `tenfour status` for the details, and what to do."
+      - alert: TenfourWritesFail
+        expr: tenfour_health_finding{kind="writes_fail"} > 0 unless on(job, instance) ALERTS{alertname="TenfourMetadataSilent"}
+        for: 2m
+        labels: {severity: page}
+        annotations:
+          summary: PUTs fail
+          description: "Run `tenfour status` for the details, and what to do."
+      - alert: TenfourMetadataReplicaDown
+        expr: tenfour_health_finding{kind="metadata_replicas"} > 0 unless on(job, instance) ALERTS{alertname=~"Tenfour(MetadataAtRisk|MetadataSilent)"}
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: A metadata replica is down or catching up
+          description: "Run `tenfour status` for the details, and what to do."
+      - alert: TenfourMetadataDiskFillingUp
+        expr: tenfour_health_finding{kind="metadata_space"} > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: A metadata replica is low on disk space
+          description: "Run `tenfour status` for the details, and what to do."
+      - alert: TenfourBackupUnrestorable
+        expr: tenfour_health_finding{kind="backups"} > 0
+        for: 30m
+        labels: {severity: ticket}
+        annotations:
+          summary: A backup of the metadata cannot be restored
+          description: "Run `tenfour status` for the details, and what to do."
+      - alert: TenfourNodeCloned
+        expr: tenfour_health_finding{kind="cloned_node"} > 0
+        for: 1m
+        labels: {severity: ticket}
+        annotations:
+          summary: A second copy of a node is running, and was rejected
+          description: "Run `tenfour status` for the details, and what to do."
+      - alert: TenfourDiskUnverified
+        expr: tenfour_health_finding{kind="unverified_disk"} > 0
+        for: 1h
+        labels: {severity: ticket}
+        annotations:
+          summary: A disk may have lost shards, and its check has not finished
+          description: "Run `tenfour status` for the details, and what to do."
+      - alert: TenfourLinkBroken
+        expr: tenfour_health_finding{kind="broken_link"} > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: Running processes cannot reach each other
+          description: "Run `tenfour status` for the details, and what to do."
+      - alert: TenfourClockWrong
+        expr: tenfour_health_finding{kind="wrong_clock"} > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: The clock of a node or gateway is off by more than a minute
+          description: "Run `tenfour status` for the details, and what to do."
+      - alert: TenfourJobPaused
+        expr: tenfour_health_finding{kind="job_paused"} > 0
+        for: 1h
+        labels: {severity: ticket}
+        annotations:
+          summary: A background job is paused
+          description: "Run `tenfour status` for the details, and what to do."
+      - alert: TenfourJobFailing
+        expr: tenfour_health_finding{kind="job_failing"} > 0
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: A background job keeps failing
+          description: "Run `tenfour status` for the details, and what to do."
+      - alert: TenfourJobPanicked
+        expr: tenfour_health_finding{kind="job_panicked"} > 0
+        for: 1m
+        labels: {severity: ticket}
+        annotations:
+          summary: A background job has panicked
+          description: "Run `tenfour status` for the details, and what to do."
+      - alert: TenfourMaintenanceLong
+        expr: tenfour_health_finding{kind="maintenance"} > 0
+        for: 4h
+        labels: {severity: ticket}
+        annotations:
+          summary: Maintenance has lasted for hours, and nodes that are down are not rebuilt
+          description: "Run `tenfour status` for the details, and what to do."
+      - alert: TenfourRepairStalled
+        expr: tenfour_health_finding{kind="repair_stalled"} > 0
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: Repair makes no progress
+          description: "Run `tenfour status` for the details, and what to do."
+      - alert: TenfourProcessWarning
+        expr: tenfour_health_finding{kind="process_warning"} > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: A process has reached a limit, or has a problem with an RDMA device
+          description: "Run `tenfour status` for the details, and what to do."
+      - alert: TenfourMetadataInOneRack
+        expr: tenfour_health_finding{kind="metadata_rack"} > 0
+        for: 1h
+        labels: {severity: ticket}
+        annotations:
+          summary: Most metadata replicas are in one rack
+          description: "Run `tenfour status` for the details, and what to do."
+      - alert: TenfourSpaceLow
+        expr: tenfour_health_finding{kind="space"} > 0 unless on(job, instance) ALERTS{alertname=~"Tenfour(FillingUp|FullDisksNarrow)"}
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: Little space is left for objects
+          description: "Run `tenfour status` for the details, and what to do."
+      - alert: TenfourDiskSlowerThanOthers
+        expr: tenfour_health_finding{kind="slow_disk"} > 0 unless on(job, instance) ALERTS{alertname="TenfourDiskSlow"}
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: A disk is much slower than the others
+          description: "Run `tenfour status` for the details, and what to do."
+      - alert: TenfourGatewaySilent
+        expr: tenfour_health_finding{kind="silent_gateway"} > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: A gateway is not responding, so deleted objects keep their space
+          description: "Run `tenfour status` for the details, and what to do."
+      - alert: TenfourToleranceUnknown
+        expr: tenfour_health_finding{kind="stripes_not_counted"} > 0 unless on(job, instance) ALERTS{alertname="TenfourStripesNotCounted"}
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: Not all stripes could be checked
+          description: "Run `tenfour status` for the details, and what to do."
+      - alert: TenfourShardsDamaged
+        expr: tenfour_health_finding{kind="damaged_shards"} > 0
+        for: 1h
+        labels: {severity: ticket}
+        annotations:
+          summary: Missing or damaged shards have not been rebuilt yet
+          description: "Run `tenfour status` for the details, and what to do."
+      - alert: TenfourStripesTooWide
+        expr: tenfour_health_finding{kind="wide_stripes"} > 0
+        for: 6h
+        labels: {severity: ticket}
+        annotations:
+          summary: Some stripes are wider than the cluster's shape, and survive fewer node failures
+          description: "Run `tenfour status` for the details, and what to do."
+      - alert: TenfourCollectionSuspended
+        expr: tenfour_health_finding{kind="collection_suspended"} > 0
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: Garbage collection is suspended, so deleted objects keep their space
+          description: "Run `tenfour status` for the details, and what to do."
+      - alert: TenfourEventsFailing
+        expr: tenfour_health_finding{kind="events"} > 0 unless on(job, instance) ALERTS{alertname="TenfourEventsNotTaken"}
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: Events are not delivered
+          description: "Run `tenfour status` for the details, and what to do."
+      - alert: TenfourReplicationFailing
+        expr: tenfour_health_finding{kind="replication"} > 0 unless on(job, instance) ALERTS{alertname=~"Tenfour(ReplicationBehind|ReplicationFailed)"}
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: Replication is failing
+          description: "Run `tenfour status` for the details, and what to do."
+      - alert: TenfourImportFailing
+        expr: tenfour_health_finding{kind="import"} > 0
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: An import is interrupted or incomplete
+          description: "Run `tenfour status` for the details, and what to do."

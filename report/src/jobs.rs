@@ -1,5 +1,6 @@
 //! Reports on background jobs and planned maintenance.
 
+use crate::links::list_processes;
 use crate::units::{ByteSize, format_elapsed};
 use serde_json::{Value, json};
 use tenfour_metadata_client::api::jobs::{JobSummary, JobsStatus};
@@ -21,46 +22,60 @@ pub fn is_paused(jobs: &JobsStatus, job: JobKind) -> bool {
     jobs.settings.paused.contains(job.name())
 }
 
-/// Returns one sentence for each job that needs attention, and for a maintenance window.
-pub fn describe_warnings(jobs: &JobsStatus) -> Vec<String> {
-    let mut warnings = Vec::new();
-    for kind in JobKind::ALL {
-        let name = kind.name();
-        if jobs.settings.paused.contains(name) {
-            warnings.push(format!(
-                "The job {name} is paused, so {}: run `tenfour job resume {name}`.",
-                kind.effect_of_pause()
-            ));
-        }
-    }
-    for (name, summary) in &jobs.summaries {
-        if let Some((process, reason)) = &summary.failure {
-            warnings.push(format!(
-                "The job {name} keeps failing on {process}: {}.",
-                reason.trim_end_matches('.')
-            ));
-        }
-        let latest = summary
+pub(crate) fn describe_paused(jobs: &JobsStatus) -> Vec<String> {
+    let describe = |kind: JobKind| {
+        format!(
+            "the job {0} is paused, so {1}: run `tenfour job resume {0}`",
+            kind.name(),
+            kind.effect_of_pause()
+        )
+    };
+    let kinds = JobKind::ALL.into_iter();
+    kinds
+        .filter(|kind| is_paused(jobs, *kind))
+        .map(describe)
+        .collect()
+}
+
+pub(crate) fn describe_failing(jobs: &JobsStatus) -> Vec<String> {
+    let describe = |(name, summary): (&String, &JobSummary)| {
+        let (process, reason) = summary.failure.as_ref()?;
+        Some(format!(
+            "the job {name} keeps failing on {process}: {reason}"
+        ))
+    };
+    jobs.summaries.iter().filter_map(describe).collect()
+}
+
+/// Returns one line for each job that has panicked recently, which names all its processes.
+pub(crate) fn describe_panics(jobs: &JobsStatus) -> Vec<String> {
+    let describe = |(name, summary): (&String, &JobSummary)| {
+        let recent = summary
             .panics
             .iter()
-            .min_by_key(|(_, panics)| panics.seconds_since_last);
-        if let Some((process, panics)) =
-            latest.filter(|(_, panics)| panics.seconds_since_last < PANIC_WARNING_SECONDS)
-        {
-            warnings.push(format!(
-                "The job {name} panicked on {process} {} ago, and was restarted: {}. This is a bug: please report it with the process's log.",
-                format_elapsed(panics.seconds_since_last),
-                panics.last_message
-            ));
-        }
-    }
-    if jobs.maintenance_seconds_left > 0 {
-        warnings.push(format!(
-            "Maintenance lasts another {}. Until then, the shards of a node that is down are not rebuilt: end it with `tenfour admin maintenance --end`.",
+            .filter(|(_, panics)| panics.seconds_since_last < PANIC_WARNING_SECONDS);
+        let (_, latest) = recent
+            .clone()
+            .min_by_key(|(_, panics)| panics.seconds_since_last)?;
+        Some(format!(
+            "the job {name} panicked on {}, most recently {} ago, and was restarted: {}. This is a \
+             bug: please report it with the process's log",
+            list_processes(recent.map(|(process, _)| process.to_string()).collect()),
+            format_elapsed(latest.seconds_since_last),
+            latest.last_message
+        ))
+    };
+    jobs.summaries.iter().filter_map(describe).collect()
+}
+
+pub(crate) fn describe_maintenance(jobs: &JobsStatus) -> Option<String> {
+    (jobs.maintenance_seconds_left > 0).then(|| {
+        format!(
+            "maintenance lasts another {}. Until then, the shards of a node that is down are not \
+             rebuilt: end it with `tenfour admin maintenance --end`",
             format_elapsed(jobs.maintenance_seconds_left)
-        ));
-    }
-    warnings
+        )
+    })
 }
 
 pub fn panic_count(summary: &JobSummary) -> u64 {
@@ -129,7 +144,9 @@ pub fn to_json(jobs: &JobsStatus) -> Value {
             "unit": unit,
             "per_second": summary.rate,
             "limit_per_second": jobs.settings.limits.get(name),
+            "effect_of_pause": kind.effect_of_pause(),
             "panics": panics.collect::<Value>(),
+            "failure": summary.failure.as_ref().map(|(process, reason)| json!({ "process": process.to_string(), "reason": reason })),
         })
     };
     JobKind::ALL.into_iter().map(json_of).collect()

@@ -48,7 +48,7 @@ pub fn describe_broken_links(links: &LinkStatus) -> Vec<String> {
     sources_by_target.into_iter().map(describe).collect()
 }
 
-fn list_processes(mut names: Vec<String>) -> String {
+pub(crate) fn list_processes(mut names: Vec<String>) -> String {
     const LISTED_MAX: usize = 6;
     if names.len() > LISTED_MAX {
         let unlisted_count = names.split_off(LISTED_MAX).len();

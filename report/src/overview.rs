@@ -17,8 +17,8 @@ use crate::{
 use futures::future::BoxFuture;
 use serde_json::{Value, json};
 use tenfour_metadata_client::Metadata;
+use tenfour_metadata_client::api::LevelStatus;
 use tenfour_metadata_client::api::cluster::{GroupLocations, SplitStatus};
-use tenfour_metadata_client::api::{BackupCatalog, LevelStatus};
 use tenfour_placement::{Disk, DiskState, Node};
 use tenfour_types::{DiskId, NodeId};
 
@@ -37,7 +37,7 @@ pub struct Overview {
     pub health: ClusterHealth,
     /// The feature levels of the cluster and its processes.
     pub feature_level: LevelStatus,
-    pub backups: BackupCatalog,
+    pub backups: backups::KeptBackups,
     /// Progress of lifecycle expiration.
     pub lifecycle: LifecycleProgress,
     /// Progress of rebalancing.
@@ -63,7 +63,7 @@ impl Overview {
             let (health, feature_level, backups, lifecycle, splits, group_locations) = futures::join!(
                 ClusterHealth::collect(metadata, limits),
                 metadata.refresh_level(),
-                backups::fetch_catalog_or_empty(metadata),
+                backups::KeptBackups::fetch_or_empty(metadata),
                 LifecycleProgress::fetch(metadata),
                 splitting::fetch_split_status(metadata),
                 locations::fetch_group_locations(metadata),
@@ -111,14 +111,12 @@ impl Overview {
         } = &self.health;
         let map = &status.map;
         let mut verdict = Verdict::new(&self.health);
-        if self.backups.newest().is_none() {
+        if self.backups.restorable.newest().is_none() {
             verdict
                 .details
                 .push("there is no backup of the metadata yet".to_owned());
         }
-        let mut repair_json = repair::as_json(&repair::total_progress(status));
-        repair_json["seconds_left"] = json!(repair::seconds_left(status));
-        json!({
+        let mut json = json!({
             "health": verdict.as_json(),
             "cluster": status.cluster.to_string(),
             "epoch": map.epoch.0,
@@ -135,31 +133,44 @@ impl Overview {
             "stripe_counts_exact": stripe_redundancy.has_exact_counts,
             "stripe_shape": self.health.shapes.as_json(map),
             "space": space::as_json(status),
-            "repair": repair_json,
-            "garbage": garbage::as_json(status),
-            "scrub": scrub::as_json(&scrub::total_progress(status)),
-            "rebalancing": self.remaining_moves.as_json(),
             "node_out_after_ms": status.node_out_after_ms,
             "waiting": nodes_awaiting_admission(map),
             "handles": handles::as_json(status),
             "leases": gateways::as_json(status),
-            "metadata_backup": backups::as_json(&self.backups),
+            "metadata_backup": self.backups.as_json(),
+            "metadata_groups": health_per_group(&self.health.metadata_status).map(|group| group.as_json()).collect::<Vec<_>>(),
+            "broken_links": links::broken_links_json(&status.links),
+            "wrong_clocks": links::wrong_clocks_json(&status.links),
+            "notices": links::notices_json(&status.links),
+            "metadata_disks": links::metadata_disks_json(&status.links),
+            "hosts": self.health.hosts_json(),
+            "racks": RackTolerance::of(&self.health).map(|racks| racks.as_json()),
+            "slow_disks": crate::slow_disks::as_json(status),
+            "disks_out": describe_offline_disks(status),
+            "nodes": map.nodes.iter().map(|(id, node)| self.node_json(*id, node)).collect::<Vec<_>>(),
+        });
+        if let (Value::Object(fields), Value::Object(work)) = (&mut json, self.work_json()) {
+            fields.extend(work);
+        }
+        json
+    }
+
+    /// Returns the fields of [`Self::as_json`] that describe background work.
+    fn work_json(&self) -> Value {
+        let status = &self.health.status;
+        json!({
+            "repair": repair::as_json(status),
+            "garbage": garbage::as_json(status),
+            "scrub": scrub::as_json(&scrub::total_progress(status)),
+            "rebalancing": self.remaining_moves.as_json(),
             "lifecycle": self.lifecycle.as_json(),
             "imports": self.health.imports.iter().map(ImportStatus::as_json).collect::<Vec<_>>(),
             "events": events::as_json(&self.health.event_backlogs),
             "replication": self.health.replication.as_ref().map(replication::as_json),
             "metadata_split": splitting::as_json(&self.splits),
             "metadata_move": locations::as_json(self.group_locations.as_ref()),
-            "metadata_groups": health_per_group(&self.health.metadata_status).map(|group| group.as_json()).collect::<Vec<_>>(),
-            "broken_links": links::broken_links_json(&status.links),
-            "wrong_clocks": links::wrong_clocks_json(&status.links),
-            "notices": links::notices_json(&status.links),
             "jobs": crate::jobs::to_json(&status.jobs),
             "maintenance_seconds_left": status.jobs.maintenance_seconds_left,
-            "metadata_disks": links::metadata_disks_json(&status.links),
-            "racks": RackTolerance::of(&self.health).map(|racks| racks.as_json()),
-            "disks_out": describe_offline_disks(status),
-            "nodes": map.nodes.iter().map(|(id, node)| self.node_json(*id, node)).collect::<Vec<_>>(),
         })
     }
 
@@ -170,6 +181,7 @@ impl Overview {
         let disks = map.disks.iter().filter(|(_, disk)| disk.node == node_id);
         json!({
             "id": node_id.0, "state": node_state_label(map, node_id), "suspected": self.health.is_suspected(node_id), "rack": node.rack,
+            "unreachable": status.links.isolated_nodes.contains(&node_id),
             "silent_ms": status.node_silence_ms.get(&node_id), "used_percent": SpaceUsage::for_node(status, node_id).used_percent(),
             "endpoints": node.endpoints, "shards_left": status.repair.get(&node_id).map_or(0, |repair| repair.shards_left),
             "targets": disks.map(|(node_id, disk)| self.disk_json(*node_id, disk)).collect::<Vec<_>>(),

@@ -1,10 +1,93 @@
 //! Reports the progress of shard repair.
 
 use crate::jobs::is_paused;
+use crate::links::list_processes;
+use crate::units::format_elapsed;
 use serde_json::{Value, json};
+use std::time::Duration;
 use tenfour_metadata_client::api::cluster::{ClusterStatus, RepairProgress};
 use tenfour_metadata_client::jobs::JobKind;
 use tenfour_placement::NodeState;
+use tenfour_types::{NodeId, Scaled};
+
+/// A node's repair is stalled if it has shards left, and has completed none for this long.
+const STALL_THRESHOLD: Duration = Duration::from_mins(1);
+
+/// What repair is doing in the cluster as a whole.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum RepairState {
+    Idle,
+    /// The disks of a down node stay assigned to their placement groups, so their shards are not
+    /// rebuilt until the node is marked out.
+    WaitingForNodes,
+    Running,
+    /// At least one node makes no progress.
+    Stalled,
+    Paused,
+}
+
+impl RepairState {
+    fn of(status: &ClusterStatus) -> Self {
+        if is_paused(&status.jobs, JobKind::Repair) {
+            Self::Paused
+        } else if stalled_nodes(status).next().is_some() {
+            Self::Stalled
+        } else if total_progress(status).shards_left > 0 {
+            Self::Running
+        } else if down_nodes(status).next().is_some() {
+            Self::WaitingForNodes
+        } else {
+            Self::Idle
+        }
+    }
+
+    fn name(self) -> &'static str {
+        match self {
+            Self::Idle => "idle",
+            Self::WaitingForNodes => "waiting",
+            Self::Running => "running",
+            Self::Stalled => "stalled",
+            Self::Paused => "paused",
+        }
+    }
+}
+
+fn down_nodes(status: &ClusterStatus) -> impl Iterator<Item = NodeId> {
+    let nodes = status.map.nodes.iter();
+    nodes.filter_map(|(id, node)| (node.state == NodeState::Down).then_some(*id))
+}
+
+/// Returns the nodes that are up and make no progress, each with the time since it last did.
+fn stalled_nodes(status: &ClusterStatus) -> impl Iterator<Item = (NodeId, Duration)> {
+    let nodes = status.activity.repair_idle_ms.iter();
+    nodes
+        .map(|(id, idle_ms)| (*id, Duration::from_millis(*idle_ms)))
+        .filter(|(id, idle)| {
+            let node = status.map.nodes.get(id);
+            *idle > STALL_THRESHOLD.scaled() && node.is_some_and(|node| node.state == NodeState::Up)
+        })
+}
+
+/// Returns the warning about nodes that make no progress. A paused job has its own warning.
+pub(crate) fn describe_stall(status: &ClusterStatus) -> Option<String> {
+    if RepairState::of(status) != RepairState::Stalled {
+        return None;
+    }
+    let idle = stalled_nodes(status).map(|(_, idle)| idle).min()?;
+    let shards_left: u64 = stalled_nodes(status)
+        .filter_map(|(id, _)| Some(status.repair.get(&id)?.shards_left))
+        .sum();
+    Some(format!(
+        "repair has made no progress on {} for {}, with {shards_left} shards left: check for full \
+         disks, nodes that are down and a low `tenfour job limit`, and see the nodes' logs",
+        list_processes(
+            stalled_nodes(status)
+                .map(|(id, _)| id.to_string())
+                .collect()
+        ),
+        format_elapsed(idle.as_secs())
+    ))
+}
 
 /// Sums the repair progress of all nodes.
 pub fn total_progress(status: &ClusterStatus) -> RepairProgress {
@@ -22,9 +105,16 @@ pub fn total_progress(status: &ClusterStatus) -> RepairProgress {
 /// Estimates the remaining repair time, which is the time that the slowest node needs at its
 /// current rate.
 ///
-/// Returns `None` if shards are left but no node is rebuilding. Also returns `None` until the first
-/// shard has been rebuilt, because the average shard size is unknown before that.
+/// Returns `None` if repair is paused or stalled, or if shards are left but no node is rebuilding.
+/// Also returns `None` until the first shard has been rebuilt, because the average shard size is
+/// unknown before that.
 pub fn seconds_left(status: &ClusterStatus) -> Option<u64> {
+    if matches!(
+        RepairState::of(status),
+        RepairState::Paused | RepairState::Stalled
+    ) {
+        return None;
+    }
     let total = total_progress(status);
     if total.shards_left == 0 {
         return Some(0);
@@ -66,23 +156,19 @@ pub fn to_text(status: &ClusterStatus) -> String {
         .filter(|progress| progress.shards_left > 0)
         .count();
     let to_mib = |bytes: u64| bytes as f64 / (1 << 20) as f64;
-    let nodes = status.map.nodes.iter();
-    let down_node_names: Vec<String> = nodes
-        .filter(|(_, node)| node.state == NodeState::Down)
-        .map(|(id, _)| id.to_string())
-        .collect();
-    let activity_text = match total.shards_left {
-        _ if is_paused(&status.jobs, JobKind::Repair) => {
-            "paused, so the shards left are not counted".to_owned()
-        }
-        0 if down_node_names.is_empty() => "nothing to do".to_owned(),
-        // The disks of a down node stay assigned to their placement groups, so their shards are not
-        // rebuilt until the node is marked out.
-        0 => format!(
+    let shards_left = total.shards_left;
+    let activity_text = match RepairState::of(status) {
+        RepairState::Paused => "paused, so the shards left are not counted".to_owned(),
+        RepairState::Idle => "nothing to do".to_owned(),
+        RepairState::WaitingForNodes => format!(
             "waiting for {} to return or be marked out",
-            down_node_names.join(", ")
+            Vec::from_iter(down_nodes(status).map(|id| id.to_string())).join(", ")
         ),
-        shards_left => format!(
+        RepairState::Stalled => format!(
+            "{shards_left} shards left on {repairing_node_count} nodes, NO progress on {} of them",
+            stalled_nodes(status).count()
+        ),
+        RepairState::Running => format!(
             "{shards_left} shards left on {repairing_node_count} nodes, {:.1} MiB/s now",
             to_mib(total.bytes_per_second)
         ),
@@ -94,8 +180,10 @@ pub fn to_text(status: &ClusterStatus) -> String {
     )
 }
 
-pub fn as_json(total: &RepairProgress) -> Value {
+pub fn as_json(status: &ClusterStatus) -> Value {
+    let total = total_progress(status);
     json!({
+        "state": RepairState::of(status).name(), "seconds_left": seconds_left(status),
         "shards_left": total.shards_left, "shards_rebuilt": total.shards_rebuilt, "bytes_rebuilt": total.bytes_rebuilt,
         "bytes_read": total.bytes_read, "bytes_per_second": total.bytes_per_second,
     })
@@ -106,7 +194,6 @@ mod tests {
     use super::*;
     use std::sync::Arc;
     use tenfour_placement::Node;
-    use tenfour_types::NodeId;
 
     #[test]
     fn idle_repair_names_the_nodes_that_are_down() {

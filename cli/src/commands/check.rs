@@ -4,14 +4,16 @@
 use crate::commands::session::Session;
 use anyhow::{Result, anyhow, bail};
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
 use std::time::Duration;
+use tenfour_daemon::connect::unconnected;
 use tenfour_daemon::exit::CheckFailed;
-use tenfour_placement::{NodeState, Tolerance};
-use tenfour_report::disks::describe_offline_disks;
-use tenfour_report::gateways::gateway_leases;
+use tenfour_placement::NodeState;
+use tenfour_report::disks::{describe_offline_disks, unverified_disks};
 use tenfour_report::model::{ClusterHealth, HealthTimeLimits};
+use tenfour_report::quorum::unless_outage;
 use tenfour_report::repair;
-use tenfour_report::space::{SpaceUsage, free_object_capacity};
+use tenfour_report::writes::find_write_failures;
 use tenfour_types::{NodeId, Scaled};
 
 /// Timeout for the whole check. Monitoring systems commonly time out remote checks after 10 s.
@@ -24,8 +26,10 @@ pub const REMOTE_CHECK_TIMEOUT: Duration = Duration::from_millis(9_700);
 /// Number of further failures that the cluster must tolerate.
 #[derive(Clone, Copy, Debug)]
 pub struct RequiredTolerance {
-    /// Set by `--check`.
+    /// Set by `--check` or `--check-nodes`.
     pub node_failures: usize,
+    /// Set by `--check-nodes`.
+    pub ignores_hosts: bool,
     /// Set by `--check-disks`.
     pub disk_failures: Option<usize>,
 }
@@ -56,122 +60,122 @@ pub fn format_check_result(check_result: &Result<String>) -> (String, Value) {
 }
 
 async fn collect_health(session: &Session) -> Result<ClusterHealth> {
-    let cluster_config = session.cluster_section()?;
-    let timeout = CHECK_TIMEOUT.scaled();
-    let collect_future = async {
-        anyhow::Ok(
-            ClusterHealth::collect(
-                &session.metadata().await?,
-                HealthTimeLimits::for_monitoring_check(),
-            )
-            .await?,
-        )
+    // Connecting needs a majority, so an outage is diagnosed with a client of its own.
+    let probe = if session.is_in_gateway() {
+        session.metadata().await?
+    } else {
+        unconnected(&session.cluster_section()?)?
     };
-    tokio::time::timeout(timeout, collect_future)
-        .await
-        .map_err(|_| {
-            let replica_addresses: Vec<String> = cluster_config
-                .metadata
-                .iter()
-                .map(ToString::to_string)
-                .collect();
-            let timeout_seconds = timeout.as_secs_f32();
-            anyhow!(
-                "no majority of the metadata replicas responded within {timeout_seconds:.0} s ({})",
-                replica_addresses.join(", ")
-            )
-        })?
+    let collect = async {
+        let limits = HealthTimeLimits::for_monitoring_check();
+        anyhow::Ok(ClusterHealth::collect(&session.metadata().await?, limits).await?)
+    };
+    let timeout = CHECK_TIMEOUT.scaled();
+    let result = tokio::time::timeout(timeout, unless_outage(&probe, collect)).await;
+    result.map_err(|_| {
+        let seconds = timeout.as_secs_f32();
+        anyhow!("no response from the metadata service within {seconds:.0} s")
+    })??
 }
 
 /// Returns the summary line to print, or the problems as an error if the check fails.
-fn evaluate_health(
-    health: &ClusterHealth,
-    required_tolerance: RequiredTolerance,
-) -> Result<String> {
-    let mut problems = Vec::new();
-    let required_disk_failures = required_tolerance.disk_failures.unwrap_or(0);
-    match health.tolerance {
-        _ if health.effective_map.groups.is_empty() => {
-            problems.push("no placement groups exist yet (`tenfour admin lay-groups`)".to_owned());
-        }
-        None if health
-            .effective_map
-            .nodes
-            .values()
-            .all(|node| node.state == NodeState::Up) =>
-        {
-            problems.push("some objects cannot be read until disks return".to_owned());
-        }
-        None => problems.push("some objects cannot be read until nodes return".to_owned()),
-        Some(Tolerance { node_losses, .. }) if node_losses < required_tolerance.node_failures => {
-            problems.push(format!(
-                "the cluster can tolerate only {node_losses} more node failures, but {} are required",
-                required_tolerance.node_failures
-            ));
-        }
-        Some(Tolerance { disk_losses, .. }) if disk_losses < required_disk_failures => {
-            problems.push(format!(
-                "the cluster can tolerate only {disk_losses} more disk failures, but {required_disk_failures} \
-                 are required"
-            ));
-        }
-        Some(_)
-            if !health.stripe_redundancy.has_scanned_all_misplaced
-                && health.unavailable_groups.is_empty() =>
-        {
-            problems.push(
-                "fault tolerance is unknown: too many misplaced shards to check in time".to_owned(),
-            );
-        }
-        Some(_) => {}
-    }
+fn evaluate_health(health: &ClusterHealth, required: RequiredTolerance) -> Result<String> {
+    let mut problems = Vec::from_iter(find_missing_tolerance(health, required));
+    let write_failures = find_write_failures(health);
+    problems.extend(write_failures.iter().map(ToString::to_string));
     match health.tolerated_replica_failures() {
-        None if health.metadata_status.tolerated_failures().is_some() => {
-            problems.push("a metadata group is not responding".to_owned());
-        }
-        None => problems.push("a metadata group has no majority".to_owned()),
         // No replica failure can be tolerated even though all metadata replicas are up to date. So
         // the cluster has fewer than three replicas, as on a single host. That passes the check,
         // unless `--check` requires tolerating a node failure.
-        Some(0)
-            if required_tolerance.node_failures == 0 && health.are_all_replicas_up_to_date() => {}
-        Some(0) => {
+        Some(0) if required.node_failures == 0 && health.are_all_replicas_up_to_date() => {}
+        Some(0) | None => {
             problems
                 .push("the cluster cannot tolerate another metadata replica failure".to_owned());
         }
         Some(_) => {}
     }
-    let status = &health.status;
-    if SpaceUsage::for_cluster(status).fullest_disk.is_some()
-        && free_object_capacity(status).total_bytes == 0
-    {
-        problems.push("disks are full, and PUTs are rejected".to_owned());
-    }
-    if health.is_metadata_full() {
-        problems.push("the metadata disks are full, and PUTs are rejected".to_owned());
-    }
-    if gateway_leases(status).next().is_none() {
-        problems.push("no gateway is running".to_owned());
-    } else if gateway_leases(status).all(|lease| lease.is_silent()) {
-        problems.push("no gateway is responding".to_owned());
-    }
     let failures_suffix = format_failures_suffix(health);
     if !problems.is_empty() {
         bail!("{}{failures_suffix}", problems.join("; "));
     }
-    let Tolerance {
-        node_losses,
-        disk_losses,
-    } = health.tolerance.unwrap_or_default();
-    let tolerated_replica_failures = health.tolerated_replica_failures().unwrap_or(0);
+    let (machine_noun, machine_losses) = tolerated_machine_losses(health, required);
+    let machine_losses = machine_losses.unwrap_or(0);
+    let disk_losses = health.tolerance.unwrap_or_default().disk_losses;
     let mut summary = format!(
-        "can tolerate {node_losses} more node failures and {tolerated_replica_failures} metadata \
-         replica failures"
+        "can tolerate {machine_losses} more {machine_noun} failures and {} metadata replica failures",
+        health.tolerated_replica_failures().unwrap_or(0)
     );
-    if required_tolerance.disk_failures.is_some() || disk_losses != node_losses {
+    if required.disk_failures.is_some() || disk_losses != machine_losses {
         summary += &format!("; can tolerate {disk_losses} more disk failures");
     }
-    Ok(summary + &failures_suffix)
+    summary += &failures_suffix;
+    if health.is_single_host() {
+        summary += "; all nodes share one host, whose loss is not tolerated";
+    }
+    Ok(summary)
+}
+
+/// Returns the name of the machines that the check counts, and how many may be lost.
+fn tolerated_machine_losses(
+    health: &ClusterHealth,
+    required: RequiredTolerance,
+) -> (&'static str, Option<usize>) {
+    if required.ignores_hosts {
+        (
+            "node",
+            health.tolerance.map(|tolerance| tolerance.node_losses),
+        )
+    } else {
+        (health.machine_noun(), health.tolerated_machine_losses())
+    }
+}
+
+/// Returns why the stored objects are not known to survive the required failures.
+fn find_missing_tolerance(health: &ClusterHealth, required: RequiredTolerance) -> Option<String> {
+    let map = &health.effective_map;
+    let (machine_noun, machine_losses) = tolerated_machine_losses(health, required);
+    let Some((tolerance, machine_losses)) = health.tolerance.zip(machine_losses) else {
+        if map.groups.is_empty() {
+            return Some("the cluster is not set up (`tenfour admin lay-groups`)".to_owned());
+        }
+        let are_nodes_up = map.nodes.values().all(|node| node.state == NodeState::Up);
+        let missing = if are_nodes_up { "disks" } else { "nodes" };
+        return Some(format!(
+            "some objects cannot be read until {missing} return"
+        ));
+    };
+    let tolerated_and_required = [
+        (machine_noun, machine_losses, required.node_failures),
+        (
+            "disk",
+            tolerance.disk_losses,
+            required.disk_failures.unwrap_or(0),
+        ),
+    ];
+    for (noun, tolerated_count, required_count) in tolerated_and_required {
+        if tolerated_count < required_count {
+            return Some(format!(
+                "the cluster can tolerate only {tolerated_count} more {noun} failures, but \
+                 {required_count} are required"
+            ));
+        }
+    }
+    let unverified_disks = Vec::from_iter(unverified_disks(&health.status));
+    let unverified_nodes = BTreeSet::from_iter(unverified_disks.iter().map(|(node, _)| node));
+    if machine_losses.saturating_sub(unverified_nodes.len()) < required.node_failures
+        || tolerance.disk_losses.saturating_sub(unverified_disks.len())
+            < required.disk_failures.unwrap_or(0)
+    {
+        return Some(format!(
+            "fault tolerance is unknown until {} disks have been checked for lost shards",
+            unverified_disks.len()
+        ));
+    }
+    let is_unknown =
+        !health.stripe_redundancy.has_scanned_all_misplaced && health.unavailable_groups.is_empty();
+    is_unknown.then(|| {
+        "fault tolerance is unknown: too many misplaced shards to check in time".to_owned()
+    })
 }
 
 /// Lists the current failures (down nodes, offline disks, pending rebuilds) as a suffix for the
@@ -196,6 +200,16 @@ fn format_failures_suffix(health: &ClusterHealth) -> String {
         ),
         ("disks out of service", describe_offline_disks(status)),
         (
+            "metadata replicas not responding",
+            Vec::from_iter(
+                health
+                    .metadata_status
+                    .unreachable_addresses
+                    .iter()
+                    .map(ToString::to_string),
+            ),
+        ),
+        (
             "broken links",
             tenfour_report::links::describe_broken_links(&status.links),
         ),
@@ -218,11 +232,11 @@ fn format_failures_suffix(health: &ClusterHealth) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::collections::BTreeSet;
     use std::sync::Arc;
+    use tenfour_metadata_client::api::claims::UnverifiedDisk;
     use tenfour_metadata_client::api::cluster::{ClusterStatus, RepairProgress};
     use tenfour_metadata_client::{GroupStatus, MetadataStatus, ReplicaStatus};
-    use tenfour_placement::{ClusterMap, Disk, DiskState, Node, plan};
+    use tenfour_placement::{ClusterMap, Disk, DiskState, Node, Tolerance, plan};
     use tenfour_report::stripes::StripeRedundancy;
     use tenfour_types::shard_service::DiskStatus;
     use tenfour_types::{DiskId, LeaseId, MetaGroupId};
@@ -306,6 +320,7 @@ mod tests {
             health,
             RequiredTolerance {
                 node_failures: required_node_failures,
+                ignores_hosts: false,
                 disk_failures: required_disk_failures,
             },
         )
@@ -354,6 +369,20 @@ mod tests {
             failure_message(&health_with_three_replicas(ClusterStatus::default()), 0)
                 .contains("lay-groups")
         );
+    }
+
+    #[test]
+    fn check_does_not_rely_on_a_disk_that_is_being_verified() {
+        let mut status = build_cluster_status(14, 14, 0);
+        let disk = UnverifiedDisk {
+            disk: DiskId(1),
+            ..UnverifiedDisk::default()
+        };
+        status.claims.unverified_disks.insert(NodeId(1), vec![disk]);
+        let health = health_with_three_replicas(status);
+        assert!(run_check(&health, 3, Some(3)).is_ok());
+        assert!(failure_message(&health, 4).starts_with("fault tolerance is unknown"));
+        assert!(run_check(&health, 0, Some(4)).is_err());
     }
 
     #[test]
@@ -444,12 +473,12 @@ mod tests {
             .insert(LeaseId(1), 3_600_000);
         assert_eq!(
             failure_message(&health_with_silent_gateway, 0),
-            "no gateway is responding"
+            "no gateway is responding, so no requests are served"
         );
         health_with_silent_gateway.status.leases.clear();
         assert_eq!(
             failure_message(&health_with_silent_gateway, 0),
-            "no gateway is running"
+            "no gateway is running, so no requests are served"
         );
     }
 
@@ -494,17 +523,16 @@ mod tests {
             failure_with_responding_replicas(2),
             "the cluster cannot tolerate another metadata replica failure"
         );
-        assert_eq!(
-            failure_with_responding_replicas(1),
-            "a metadata group has no majority"
+        assert!(
+            failure_with_responding_replicas(1).starts_with("a metadata group has no majority")
         );
         let health_with_stalled_group = ClusterHealth {
             unavailable_groups: vec![MetaGroupId(1)],
             ..healthy_cluster()
         };
-        assert_eq!(
-            failure_message(&health_with_stalled_group, 0),
-            "a metadata group is not responding"
+        assert!(
+            failure_message(&health_with_stalled_group, 0)
+                .starts_with("a metadata group is not responding")
         );
     }
 }

@@ -26,19 +26,22 @@ use tenfour_report::health::node_state_label;
 use tenfour_report::metadata_groups::{MetadataGroupHealth, health_per_group};
 use tenfour_report::model::ClusterHealth;
 use tenfour_report::overview::{Overview, ScanDepth};
+use tenfour_report::quorum::unless_outage;
 use tenfour_report::space::SpaceUsage;
 use tenfour_report::verdict::Verdict;
-use tenfour_report::{
-    backups, garbage, level, locations, repair, scrub, space, splitting, stripes,
-};
+use tenfour_report::{garbage, level, locations, repair, scrub, space, splitting, stripes};
 use tenfour_types::{DiskId, NodeId};
 
 /// Options of `tenfour status`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct StatusArguments {
     /// For monitoring: print one line that says whether the cluster can tolerate losing N more
-    /// nodes and one metadata replica. Exits with status 1 if it cannot.
+    /// hosts and one metadata replica. Exits with status 1 if it cannot, or if PUTs fail. If all
+    /// nodes are on one host, N counts nodes.
     #[arg(id = "check", long = "check", value_name = "N", conflicts_with_all = ["watch", "verbose"])]
+    check_hosts: Option<usize>,
+    /// Like --check, but counts nodes even if some of them share a host.
+    #[arg(long, value_name = "N", conflicts_with_all = ["check", "watch", "verbose"])]
     check_nodes: Option<usize>,
     /// Like --check, but for the loss of N more disks. With fewer than three metadata replicas,
     /// this check only requires that all replicas are up. If --check is also given with a nonzero
@@ -57,12 +60,13 @@ impl StatusArguments {
     /// Returns the number of failures that the cluster must tolerate to pass `--check` and
     /// `--check-disks`. Returns `None` if neither option is given.
     pub(super) fn required_tolerance(&self) -> Option<check::RequiredTolerance> {
-        let node_failures = self.check_nodes.unwrap_or(0);
+        let node_failures = self.check_hosts.or(self.check_nodes);
         let disk_failures = self.check_disks;
-        self.check_nodes
+        node_failures
             .or(disk_failures)
             .map(|_| check::RequiredTolerance {
-                node_failures,
+                node_failures: node_failures.unwrap_or(0),
+                ignores_hosts: self.check_nodes.is_some(),
                 disk_failures,
             })
     }
@@ -73,7 +77,7 @@ pub async fn run(session: &Session, arguments: StatusArguments) -> Result<()> {
         return check::run(session, required_tolerance).await;
     }
     let metadata = session.metadata().await?;
-    let report = StatusReport::collect(&metadata, session).await?;
+    let report = unless_outage(&metadata, StatusReport::collect(&metadata, session)).await??;
     let used_ids = UsedIds::fetch(&metadata).await?;
     report.print(session);
     // Scripts written for earlier releases parse the counter tables in the output of `tenfour
@@ -144,6 +148,9 @@ impl StatusReport {
         );
         session.print(stripes::to_text(&overview.health.stripe_redundancy));
         session.print(overview.health.shapes.to_text(cluster_map));
+        if let Some(hosts_text) = overview.health.hosts_text() {
+            session.print(hosts_text);
+        }
         if let Some(racks) = tenfour_report::racks::RackTolerance::of(&overview.health) {
             session.print(racks.to_text());
         }
@@ -156,7 +163,7 @@ impl StatusReport {
         for line in tenfour_report::handles::to_text(status) {
             session.print(line);
         }
-        session.print(backups::to_text(&overview.backups));
+        session.print(overview.backups.to_text());
         session.print(scrub::to_text(
             &scrub::total_progress(status),
             is_paused(&status.jobs, JobKind::Scrub),
@@ -316,24 +323,19 @@ impl StatusReport {
 }
 
 fn print_health(session: &Session, health: &ClusterHealth, host_names: &HostNames) {
-    let Verdict {
-        worst_severity,
-        summary,
-        other_findings,
-        details,
-    } = Verdict::new(health);
+    let verdict = Verdict::new(health);
     outln!(
         session,
         "health: {}: {}",
-        worst_severity.name(),
-        host_names.append_host_names(&summary)
+        verdict.worst_severity.name(),
+        host_names.append_host_names(&verdict.summary)
     );
-    other_findings
-        .iter()
-        .for_each(|finding| outln!(session, "  {finding}"));
-    details
-        .iter()
-        .for_each(|line| session.print(host_names.append_host_names(line)));
+    for finding in verdict.other_findings() {
+        outln!(session, "  {}", host_names.append_host_names(finding));
+    }
+    for line in &verdict.details {
+        session.print(host_names.append_host_names(line));
+    }
     let describe_tolerance =
         |component_name: &str, tolerated_failures: Option<usize>| match tolerated_failures {
             _ if health.effective_map.groups.is_empty() => {

@@ -710,13 +710,30 @@ fn status_check_fails_if_fault_tolerance_is_too_low() {
     wait_for_check_result(
         "2",
         0,
-        "OK: can tolerate 2 more node failures and 1 metadata replica failures",
+        "OK: can tolerate 2 more node failures and 1 metadata replica failures; all nodes share one host, \
+         whose loss is not tolerated",
     );
     wait_for_check_result(
         "3",
         1,
         "FAILED: the cluster can tolerate only 2 more node failures, but 3 are required",
     );
+    let paused_pids = ["meta-2", "meta-3"]
+        .map(|name| cluster.pids_by_name(name))
+        .concat();
+    send_signal(&paused_pids, "-STOP");
+    loop {
+        let (exit_code, output_text) = run_status_check("0", &["--data", &data_dir]);
+        assert_eq!(exit_code, Some(1));
+        if output_text.contains("replica 1 at ") && output_text.contains("none responds at ") {
+            break;
+        }
+        assert!(
+            started_at.elapsed() < Duration::from_secs(120),
+            "{output_text}"
+        );
+    }
+    send_signal(&paused_pids, "-CONT");
     cluster.stop();
     let config_path = Path::new(&data_dir).join("meta-1/config.toml");
     let short_timeout_config_path = temp_dir.path().join("hurried.toml");

@@ -113,6 +113,10 @@ fn slow_disk_is_reported_within_a_minute() {
             && top_output.contains("/slow/object"),
         "{top_output}"
     );
+    wait_until("status names the slow disk", || {
+        let status = run_tenfour(&cluster, &["status"]).stdout;
+        String::from_utf8_lossy(&status).contains("Disk t7 of n7 is slow")
+    });
     stop_tx.send(()).expect("failed to stop the load thread");
     load_thread.join().expect("the load thread panicked");
     send_signal(&[strace.0.id()], "-INT");

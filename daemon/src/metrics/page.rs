@@ -26,7 +26,7 @@ use tenfour_report::racks::RackTolerance;
 use tenfour_report::replication::{BucketReplicationStatus, ReplicationByBucket};
 use tenfour_report::space::{SpaceUsage, free_object_capacity};
 use tenfour_report::usage::BucketUsageReport;
-use tenfour_report::verdict::{Severity, Verdict};
+use tenfour_report::verdict::{FindingKind, Severity, Verdict};
 
 pub(super) type Labels = Vec<(&'static str, String)>;
 type GaugeFamily = Family<Labels, Gauge<f64, AtomicU64>>;
@@ -84,7 +84,22 @@ impl MetricsPage {
         self.add_gauge("metadata_answers", help, f64::from(u8::from(is_up)));
         if !is_up {
             self.add_health_state(Severity::Critical);
+            let kinds = [FindingKind::WritesFail, FindingKind::MetadataReplicas];
+            self.add_findings(&kinds, &|_| Severity::Critical);
         }
+    }
+
+    fn add_findings(
+        &mut self,
+        kinds: &[FindingKind],
+        severity_of: &dyn Fn(FindingKind) -> Severity,
+    ) {
+        let samples = kinds.iter().map(|kind| {
+            let labels = vec![("kind", kind.name().to_owned())];
+            (labels, f64::from(severity_of(*kind) as u8))
+        });
+        let help = "The worst finding of each kind that `tenfour status` reports: 0 none, 1 warning, 2 critical";
+        self.add_gauges("health_finding", help, samples);
     }
 
     fn add_health_state(&mut self, severity: Severity) {
@@ -94,7 +109,9 @@ impl MetricsPage {
 
     /// Adds all metrics that are computed from the cluster's `ClusterHealth`.
     pub fn add_health(&mut self, health: &ClusterHealth) {
-        self.add_health_state(Verdict::new(health).worst_severity);
+        let verdict = Verdict::new(health);
+        self.add_health_state(verdict.worst_severity);
+        self.add_findings(FindingKind::ALL, &|kind| verdict.severity_of(kind));
         self.add_node_metrics(&health.status, &health.effective_map);
         self.add_disk_usage(&health.status);
         self.add_disk_io_metrics(&health.status);
@@ -356,6 +373,13 @@ impl MetricsPage {
                 "nodes_that_may_be_lost",
                 help,
                 count_or_minus_one(tolerance.map(|tolerance| tolerance.node_losses)),
+            );
+            let help = "Number of additional hosts that can fail without data loss; -1 if some objects are \
+                 unreadable now";
+            self.add_gauge(
+                "hosts_that_may_be_lost",
+                help,
+                count_or_minus_one(health.tolerated_host_losses()),
             );
             let help = "Number of additional disks that can fail without data loss; -1 if some objects are \
                  unreadable now";

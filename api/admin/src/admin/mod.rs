@@ -40,6 +40,7 @@ use tenfour_metadata_client::api::Config;
 use tenfour_ops::audit::AuditLog;
 use tenfour_ops::explain::{ExplainQuery, explain};
 use tenfour_ops::requester::{RequestContext, Verdict, iam_directory};
+use tenfour_report::quorum::unless_outage;
 
 /// Path prefix shared by all API versions.
 pub const ADMIN_PATH_PREFIX: &str = "/-/admin/";
@@ -161,7 +162,7 @@ async fn authorize(
     call: &Call,
     action: Option<&str>,
 ) -> Result<(Arc<Config>, Arc<Identity>), ApiError> {
-    let config = api.backend.refresh_config().await?;
+    let config = refresh_config(api, call).await?;
     let (requester, _) = call.require_signer()?;
     let identity = requester
         .identity(&config)
@@ -172,6 +173,34 @@ async fn authorize(
         caller::authorize_and_record(call, &identity, action, CLUSTER_ARN, &condition_keys)?;
     }
     Ok((config, identity))
+}
+
+/// Returns the latest configuration. During an outage of the metadata service, the error says which
+/// replicas run, if the cached configuration allows the caller to see the cluster's status.
+async fn refresh_config(api: &ApiHandler, call: &Call) -> Result<Arc<Config>, ApiError> {
+    let refresh = api.backend.refresh_config();
+    let Some(handles) = api.backend.admin_handles() else {
+        return Ok(refresh.await?);
+    };
+    let outage = match unless_outage(handles.metadata, refresh).await {
+        Ok(config) => return Ok(config?),
+        Err(outage) => outage,
+    };
+    let (_, identity) = call.require_signer()?;
+    let config = api.backend.config();
+    let condition_keys = caller::condition_keys(call, &iam_directory(&config), &identity.principal);
+    let decision = caller::evaluate_identity_policies(
+        identity,
+        GET_CLUSTER_ACTION,
+        CLUSTER_ARN,
+        &condition_keys,
+    );
+    let message = if decision.is_allowed {
+        outage.to_string()
+    } else {
+        "The metadata service is unavailable.".to_owned()
+    };
+    Err(ApiError::new("ServiceUnavailable", 503, message))
 }
 
 async fn run_command(

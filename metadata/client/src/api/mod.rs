@@ -5,7 +5,9 @@
 //! cluster map, buckets, users and leases ([`cluster`]). Groups 1..n each hold the objects, uploads
 //! and stripes of some of the object keys ([`index`]).
 
+pub mod activity;
 pub mod backup;
+pub mod claims;
 pub mod cluster;
 mod delta;
 pub mod endpoints;

@@ -83,9 +83,11 @@ impl Metadata {
                 .replicas
                 .sort_by_key(|(_, replica_status)| replica_status.replica_id);
             if status.replicas.is_empty() {
-                return Err(MetadataError::Unavailable(
-                    "no metadata replica responded".to_owned(),
-                ));
+                let addresses = status.unreachable_addresses.iter().map(ToString::to_string);
+                return Err(MetadataError::Unavailable(format!(
+                    "no replica responds at {}",
+                    Vec::from_iter(addresses).join(", ")
+                )));
             }
             let catch_up_targets = status.applied_index_and_voters_by_group();
             let catch_up_futures =

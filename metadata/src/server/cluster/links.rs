@@ -87,6 +87,15 @@ impl LinkMonitor {
         &self.isolated_since
     }
 
+    /// Returns the name of each gateway that has a current report, and when that report arrived.
+    pub(in crate::server) fn gateway_reports(&self) -> impl Iterator<Item = (&str, Instant)> {
+        let reports = self.reports.iter();
+        reports.filter_map(|(reporter, (received_at, _))| match reporter {
+            Reporter::Gateway(name) => Some((name.as_str(), *received_at)),
+            Reporter::Node(_) => None,
+        })
+    }
+
     /// Requires a node's confirmation, so that a fault of the only gateway marks no node down.
     fn find_isolated_nodes(&self) -> BTreeSet<NodeId> {
         let mut gateway_count = 0;

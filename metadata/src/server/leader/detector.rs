@@ -33,13 +33,14 @@
 //! commits under that lease are rejected, and it then acquires a new lease.
 
 use crate::server::ReplicaCore;
-use crate::server::cluster::{LastHeartbeat, LinkMonitor};
+use crate::server::cluster::{ActivityMonitor, LastHeartbeat, LinkMonitor};
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, HashSet};
 use std::iter;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::api::ClusterCommand;
+use tenfour_metadata_client::jobs::JobKind;
 use tenfour_placement::{ClusterMap, Disk, DiskState, Node, NodeState, PlacementGroup, Slot};
 use tenfour_types::limits::DATA_SHARDS;
 use tenfour_types::{DiskId, LeaseId, Level, NodeId, Scaled};
@@ -75,6 +76,7 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
             core.cluster_state.node_heartbeats.lock().clear();
             core.cluster_state.lease_heartbeats.lock().clear();
             *core.cluster_state.link_monitor.lock() = LinkMonitor::default();
+            *core.cluster_state.activity_monitor.lock() = ActivityMonitor::default();
             continue;
         }
         let leadership_started_at = *elected_at.get_or_insert_with(Instant::now);
@@ -96,6 +98,12 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
             link_monitor.update(
                 &node_heartbeats,
                 timeouts.down_timeout / 2,
+                observations.now,
+            );
+            core.cluster_state.activity_monitor.lock().update(
+                &node_heartbeats,
+                link_monitor.gateway_reports(),
+                view.job_settings.paused.contains(JobKind::Repair.name()),
                 observations.now,
             );
             let isolated_since = link_monitor.isolated_since();
