@@ -94,6 +94,7 @@ const steps = {
     await page.locator(".health", { hasText: "Healthy" }).waitFor();
     await heading(/\b14\b/).waitFor();
     await page.getByText("4 more nodes or").waitFor();
+    await text("All nodes share one host");
     ok(
       !(await page.evaluate(() => JSON.stringify(sessionStorage))).includes(KEYS.secret),
       "the secret key must not be stored",
@@ -285,7 +286,7 @@ for (const [name, step] of selectedSteps) {
 }
 await browser.close();
 // A stopped process cannot handle the request to shut down.
-for (const name of ["node-07", "meta-3"]) await cluster.signal(name, "SIGCONT");
+for (const name of ["node-07", "meta-2", "meta-3"]) await cluster.signal(name, "SIGCONT");
 await cluster.stop();
 await rm(directory, { recursive: true });
 exit(status);

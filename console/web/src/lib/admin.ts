@@ -15,7 +15,7 @@ export interface Disk {
   id: number;
   state: "up" | "waiting" | "draining" | "lost" | "out";
   healthy: boolean | null;
-  /** Whether the node is still opening the disk. */
+  /** Whether the node is still opening or refilling the disk. */
   late: boolean | null;
   /** The disk's directory; set only if the disk is out of service. */
   folder: string | null;
@@ -30,6 +30,8 @@ export interface Node {
   state: "up" | "DOWN" | "out" | "waiting" | "draining" | "empty";
   /** Whether the node is up but slow to respond. */
   suspected: boolean;
+  /** Whether the node runs, but counts as down because most gateways cannot reach it. */
+  unreachable: boolean;
   rack: string;
   /** Time since the node last responded. */
   silent_ms: number | null;
@@ -65,12 +67,43 @@ export interface BucketImport {
   seconds_left: number | null;
 }
 
+export interface Job {
+  name: string;
+  state: "enabled" | "paused" | "waiting for space" | "failing" | "not started";
+  processes: number;
+  /** What the rate and the limit count; null if the job has no rate. */
+  unit: string | null;
+  per_second: number;
+  /** 0 means unlimited, and null the limit in each process's configuration. */
+  limit_per_second: number | null;
+  effect_of_pause: string;
+  failure: { process: string; reason: string } | null;
+  panics: { process: string; message: string; seconds_ago: number }[];
+}
+
+export interface Share {
+  user: string;
+  account: string;
+  weight: number;
+  bytes_per_second: number | null;
+  requests_per_second: number | null;
+}
+
+type Severity = "ok" | "warning" | "critical";
+
 export interface Cluster {
   cluster: string;
-  health: { state: "ok" | "warning" | "critical"; sentence: string; notes: string[] };
+  health: {
+    state: Severity;
+    sentence: string;
+    notes: string[];
+    /** The summary and some of the notes. The finding about the nodes is present even if it is `ok`. */
+    findings: { kind: string; state: Severity; sentence: string }[];
+  };
   nodes_that_may_be_lost: number | null;
   disks_that_may_be_lost: number | null;
   metadata_replicas_that_may_be_lost: number | null;
+  hosts: { count: number; may_be_lost: number | null };
   stripes_unreadable: number;
   stripes_below_full_width: number;
   /** False if the stripe counts above come from an incomplete scan. */
@@ -81,7 +114,17 @@ export interface Cluster {
     object_bytes_left: number;
     object_bytes_left_at_full_width: number;
   };
-  repair: { shards_left: number; bytes_per_second: number; seconds_left: number | null };
+  repair: {
+    state: "idle" | "waiting" | "running" | "stalled" | "paused";
+    shards_left: number;
+    bytes_per_second: number;
+    seconds_left: number | null;
+  };
+  jobs: Job[];
+  maintenance_seconds_left: number;
+  broken_links: { from: string; to: string }[];
+  wrong_clocks: { process: string; offset_ms: number }[];
+  slow_disks: { node: number; target: number; operation: string; seconds: number; median_seconds: number }[];
   rebalancing: {
     slots_moving: number;
     slots_waiting: number;
@@ -273,7 +316,7 @@ export async function updateNode(
 }
 
 /** Runs a `tenfour admin` command, such as `kms/rotate`, in the gateway. */
-const runAdminCommand = (name: string, options: Record<string, string> = {}) =>
+const runAdminCommand = (name: string, options: Record<string, string | boolean> = {}) =>
   admin<unknown>(`commands/admin/${name}`, options);
 
 /** Sets a bucket's quota. A `null` value removes that limit. */
@@ -286,3 +329,11 @@ export const createKmsKey = (id: string, description: string) => runAdminCommand
 export const updateKmsKey = (id: string, action: KeyAction) =>
   runAdminCommand(`kms/${action}`, action === "delete" ? { id, confirm: id } : { id });
 export const backUpMetadata = () => runAdminCommand("backup-metadata");
+export const startMaintenance = (period: string) => runAdminCommand("maintenance", { for: period });
+export const endMaintenance = () => runAdminCommand("maintenance", { end: true });
+export const setJobPaused = (job: string, isPaused: boolean) =>
+  admin<unknown>(`commands/job/${isPaused ? "pause" : "resume"}`, { job });
+
+/** The command also lists storage quotas, which have no weight. */
+export const getShares = async (): Promise<Share[]> =>
+  ((await runAdminCommand("quota/show")) as object[]).filter((row): row is Share => "weight" in row);

@@ -17,6 +17,7 @@ import { NodePage } from "./host.tsx";
 import { NodeList } from "./hosts.tsx";
 import { canManageOwnKeys, entityHref, Identities, listableKinds, listPageName } from "./identities.tsx";
 import { Identity } from "./identity.tsx";
+import { Jobs } from "./jobs.tsx";
 import { EncryptionKeyList, EncryptionKeyPage } from "./keys.tsx";
 import { ObjectPage } from "./object.tsx";
 import { Overview } from "./overview.tsx";
@@ -55,6 +56,7 @@ const PAGES: Record<string, PageEntry> = {
   object: { component: ObjectPage, section: "buckets" },
   settings: { component: Settings, section: "buckets" },
   services: { component: Services, section: "services" },
+  jobs: { component: Jobs, section: "jobs" },
   ...identityPages("User"),
   ...identityPages("Group"),
   ...identityPages("Role"),
@@ -72,6 +74,7 @@ function menuFor(currentUser: Whoami): { section: string; label: string; link: s
     canViewCluster && menuEntry("overview", "Overview"),
     canViewCluster && menuEntry("hosts", "Hosts"),
     canViewCluster && menuEntry("services", "Services"),
+    canViewCluster && menuEntry("jobs", "Jobs"),
     menuEntry("buckets", "Buckets"),
     firstListableKind
       ? menuEntry("identities", "Identities", href(listPageName(firstListableKind)))

@@ -1,6 +1,6 @@
 // The page of one node: its disks and actions.
-import type { Disk, Node } from "../lib/admin.ts";
-import { formatBytes, formatDuration, pluralize } from "../lib/format.ts";
+import type { Cluster, Disk, Node } from "../lib/admin.ts";
+import { formatBytes, formatDuration, formatLatency, pluralize } from "../lib/format.ts";
 import { href } from "../lib/route.ts";
 import { ErrorNotice, Heading, Loading, Section, Status, UsageBar } from "../ui/components.tsx";
 import { nodeHosts, ReplaceDiskAdvice, StartNodeAdvice } from "./advice.tsx";
@@ -25,7 +25,7 @@ export function NodePage({ params, currentUser }: PageProps) {
       </nav>
       <Heading>Node {node.id}</Heading>
       <p class="summary">
-        <NodeStatus node={node} />
+        <NodeStatus node={node} cluster={cluster} />
         {nodeHosts(node) && <span>{nodeHosts(node)}</span>}
         {node.rack && <span>in {node.rack}</span>}
         {node.state !== "up" && (node.silent_ms ?? 0) > 5000 && (
@@ -33,7 +33,6 @@ export function NodePage({ params, currentUser }: PageProps) {
         )}
         {node.shards_left > 0 && <span>{pluralize(node.shards_left, "shard")} to rebuild</span>}
       </p>
-      {Boolean(error) && <ErrorNotice error={error} />}
       <section aria-labelledby="disks">
         <h2 id="disks">Disks</h2>
         <div class="scrollable">
@@ -48,7 +47,7 @@ export function NodePage({ params, currentUser }: PageProps) {
             </thead>
             <tbody>
               {node.targets.map((disk) => (
-                <DiskRow key={disk.id} {...{ disk, node, hasDirectories }} />
+                <DiskRow key={disk.id} {...{ disk, node, cluster, hasDirectories }} />
               ))}
             </tbody>
           </table>
@@ -65,7 +64,14 @@ export function NodePage({ params, currentUser }: PageProps) {
       {(node.state === "DOWN" || node.state === "out") && (
         <Section title="Troubleshooting">
           <div class="guide">
-            <StartNodeAdvice node={node} />
+            {node.unreachable ? (
+              <p>
+                The node sends heartbeats, but most gateways cannot reach it. Check firewalls, routes and MTUs for the{" "}
+                <a href={href("services")}>broken links</a>.
+              </p>
+            ) : (
+              <StartNodeAdvice node={node} />
+            )}
           </div>
         </Section>
       )}
@@ -78,25 +84,39 @@ export function NodePage({ params, currentUser }: PageProps) {
   );
 }
 
-function diskStatus(disk: Disk, node: Node) {
+function diskStatus(disk: Disk, node: Node, isSlow: boolean) {
   if (node.state === "DOWN" || node.state === "out") return <Status kind="plain">node unavailable</Status>;
-  if (disk.late) return <Status kind="warning">opening</Status>;
+  if (disk.late) return <Status kind="warning">not ready yet</Status>;
   if (disk.healthy === null && disk.state === "lost") return <Status kind="plain">removed</Status>;
   if (disk.state === "lost") return <Status kind="critical">lost</Status>;
   if (disk.healthy === false) return <Status kind="critical">out of service</Status>;
   if (disk.state === "waiting") return <Status kind="plain">waiting to be added</Status>;
   if (disk.state === "draining" && node.state === "empty") return <Status kind="plain">empty</Status>;
   if (disk.state === "draining") return <Status kind="warning">draining</Status>;
-  return <Status kind="ok">up</Status>;
+  return isSlow ? <Status kind="warning">slow</Status> : <Status kind="ok">up</Status>;
 }
 
-function DiskRow({ disk, node, hasDirectories }: { disk: Disk; node: Node; hasDirectories: boolean }) {
+interface DiskRowProps {
+  disk: Disk;
+  node: Node;
+  cluster: Cluster;
+  hasDirectories: boolean;
+}
+
+function DiskRow({ disk, node, cluster, hasDirectories }: DiskRowProps) {
+  const slowness = cluster.slow_disks.find(({ target }) => target === disk.id);
   const { used_bytes: usedBytes, capacity_bytes: capacityBytes } = disk;
   return (
     <tr>
       <th scope="row">Disk {disk.id}</th>
       <td>
-        {diskStatus(disk, node)}
+        {diskStatus(disk, node, Boolean(slowness))}
+        {slowness && (
+          <p class="small muted">
+            A {slowness.operation} takes {formatLatency(slowness.seconds)}, and {formatLatency(slowness.median_seconds)}{" "}
+            on the median disk.
+          </p>
+        )}
         {disk.why && <p class="small muted">{disk.why}</p>}
       </td>
       <td>

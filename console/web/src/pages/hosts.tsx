@@ -1,6 +1,6 @@
 // The list of nodes, including those waiting to be added.
 import { useState } from "preact/hooks";
-import { getServices, type Node, updateNode } from "../lib/admin.ts";
+import { type Cluster, getServices, type Node, updateNode } from "../lib/admin.ts";
 import { formatBytes, pluralize } from "../lib/format.ts";
 import { href } from "../lib/route.ts";
 import { ErrorNotice, Field, Heading, Loading, Pager, Status, showToast, UsageBar } from "../ui/components.tsx";
@@ -26,12 +26,16 @@ export const nodeUsage = (node: Node): { usedBytes: number; capacityBytes: numbe
   capacityBytes: node.targets.reduce((sum, disk) => sum + (disk.capacity_bytes ?? 0), 0),
 });
 
-export function NodeStatus({ node }: { node: Node }) {
+export function NodeStatus({ node, cluster }: { node: Node; cluster: Cluster }) {
   const failedDiskCount = node.targets.filter((disk) => disk.healthy === false).length;
   const { kind, label } = NODE_STATES[node.state];
+  const slowDiskCount = cluster.slow_disks.filter((disk) => disk.node === node.id).length;
+  if (node.unreachable) return <Status kind="critical">running but unreachable</Status>;
   if (node.state === "up" && node.suspected) return <Status kind="warning">slow to respond</Status>;
   if (node.state === "up" && failedDiskCount)
     return <Status kind="warning">up, {pluralize(failedDiskCount, "disk")} out of service</Status>;
+  if (node.state === "up" && slowDiskCount)
+    return <Status kind="warning">up, {pluralize(slowDiskCount, "slow disk")}</Status>;
   return <Status kind={kind}>{label}</Status>;
 }
 
@@ -52,7 +56,6 @@ export function NodeList({ currentUser }: PageProps) {
   return (
     <>
       <Heading>Hosts and disks</Heading>
-      {Boolean(error) && <ErrorNotice error={error} />}
       {cluster.waiting.length > 0 && (
         <div class="notice">
           <p>
@@ -87,7 +90,7 @@ export function NodeList({ currentUser }: PageProps) {
           </thead>
           <tbody>
             {pages.items.map((node) => (
-              <NodeRow key={node.id} node={node} />
+              <NodeRow key={node.id} node={node} cluster={cluster} />
             ))}
           </tbody>
         </table>
@@ -114,7 +117,7 @@ export function NodeList({ currentUser }: PageProps) {
   );
 }
 
-function NodeRow({ node }: { node: Node }) {
+function NodeRow({ node, cluster }: { node: Node; cluster: Cluster }) {
   const { usedBytes, capacityBytes } = nodeUsage(node);
   const percent = capacityBytes ? (usedBytes / capacityBytes) * 100 : 0;
   // A lost disk that its node no longer reports has been replaced or removed.
@@ -126,7 +129,7 @@ function NodeRow({ node }: { node: Node }) {
         <a href={href("host", { id: String(node.id) })}>Node {node.id}</a>
       </th>
       <td>
-        <NodeStatus node={node} />
+        <NodeStatus node={node} cluster={cluster} />
       </td>
       <td class="nowrap">
         {healthyCount} of {disks.length}

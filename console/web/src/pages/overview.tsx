@@ -9,7 +9,11 @@ import { TrafficSection } from "./traffic.tsx";
 
 const POLL_INTERVAL_MS = 3000;
 
-export const useCluster = (): LoadState<Cluster> => useLoad(getCluster, ["cluster"], POLL_INTERVAL_MS);
+/** Drops the last status when a poll fails, so that no page shows a cluster in an outage as healthy. */
+export function useCluster(): LoadState<Cluster> {
+  const load = useLoad(getCluster, ["cluster"], POLL_INTERVAL_MS);
+  return load.error ? { ...load, value: undefined } : load;
+}
 
 const HEALTH_LABELS = { ok: "Healthy", warning: "Warning", critical: "Critical" };
 
@@ -25,16 +29,37 @@ export function Overview() {
   );
 }
 
+/** The page with the details of each kind of finding. */
+const FINDING_PAGES: Record<string, string> = {
+  metadata_replicas: "services",
+  backups: "services",
+  broken_link: "services",
+  wrong_clock: "services",
+  silent_gateway: "services",
+  events: "services",
+  job_paused: "jobs",
+  job_failing: "jobs",
+  job_panicked: "jobs",
+  maintenance: "jobs",
+  repair_stalled: "jobs",
+  slow_disk: "hosts",
+  space: "hosts",
+};
+
+function pageOfNote({ health }: Cluster, note: string): string | undefined {
+  if (/^(gateway .* has not responded|events for|there is no backup)/i.test(note)) return "services";
+  return FINDING_PAGES[health.findings.find(({ sentence }) => sentence === note)?.kind ?? ""];
+}
+
 function HealthReport({ cluster }: { cluster: Cluster }) {
   const { state, sentence } = cluster.health;
+  const summaryPage = pageOfNote(cluster, sentence);
   return (
     <>
       <section class={`health ${state}`} aria-live="polite">
         <Status kind={state}>{HEALTH_LABELS[state]}</Status>
-        <Heading>{sentence}</Heading>
-        {cluster.metadata_groups.some((group) => group.voters_there < group.voters_total) && (
-          <a href={href("services")}>View the metadata replicas</a>
-        )}
+        <Heading>{formatNote(sentence)}</Heading>
+        {summaryPage && <a href={href(summaryPage)}>View the {summaryPage}</a>}
       </section>
       <Problems cluster={cluster} />
       <dl class="stats">
@@ -51,10 +76,13 @@ function HealthReport({ cluster }: { cluster: Cluster }) {
 }
 
 /** Describes how long a node has been down and what happens next. */
-function describeOutage(node: Node, outAfterMs: number | null): string {
-  if (node.state === "out") return "is out of service. Its data is being rebuilt on the other nodes.";
+function describeOutage(node: Node, cluster: Cluster): string {
+  const outAfterMs = cluster.node_out_after_ms;
+  if (node.state === "out") return "is out of service. Repair rebuilds its data on the other nodes.";
+  if (node.unreachable) return "is running, but most gateways cannot reach it.";
   const seconds = (node.silent_ms ?? 0) / 1000;
   const summary = seconds > 0 ? `has not responded for ${formatDuration(seconds)}` : "is not responding";
+  if (cluster.maintenance_seconds_left > 0) return `${summary}. Its data is not rebuilt during maintenance.`;
   if (outAfterMs === null) return `${summary}.`;
   if (outAfterMs === 0) return `${summary}. Its data is not rebuilt automatically, because node_out_after_ms is 0.`;
   return `${summary}. If it stays down for ${formatDuration(outAfterMs / 1000)}, its data is rebuilt on the other nodes.`;
@@ -77,7 +105,8 @@ function Problems({ cluster }: { cluster: Cluster }) {
   const failedDisks = cluster.nodes
     .filter((node) => !downNodes.includes(node))
     .flatMap((node) => node.targets.filter((disk) => disk.healthy === false).map((disk) => ({ node, disk })));
-  const notes = cluster.health.notes.filter((note) => !DUPLICATE_NOTE_PATTERN.test(note));
+  const goodNews = cluster.health.findings.find(({ state }) => state === "ok")?.sentence;
+  const notes = cluster.health.notes.filter((note) => note !== goodNews && !DUPLICATE_NOTE_PATTERN.test(note));
   if (downNodes.length + failedDisks.length + notes.length + cluster.waiting.length === 0) return null;
   return (
     <section aria-labelledby="problems">
@@ -86,7 +115,7 @@ function Problems({ cluster }: { cluster: Cluster }) {
         {downNodes.map((node) => (
           <li key={`node-${node.id}`}>
             <p>
-              <strong>Node {node.id}</strong> {describeOutage(node, cluster.node_out_after_ms)}
+              <strong>Node {node.id}</strong> {describeOutage(node, cluster)}
             </p>
             <a class="button" href={href("host", { id: String(node.id) })}>
               Troubleshoot
@@ -99,7 +128,7 @@ function Problems({ cluster }: { cluster: Cluster }) {
               <strong>
                 Disk {disk.id} of node {node.id}
               </strong>
-              {disk.folder && <> in {disk.folder}</>} {disk.late ? "is opening" : "is out of service"}
+              {disk.folder && <> in {disk.folder}</>} {disk.late ? "is not ready yet" : "is out of service"}
               {disk.why && `: ${disk.why}`}.
             </p>
             <a class="button" href={href("host", { id: String(node.id), disk: String(disk.id) })}>
@@ -117,16 +146,19 @@ function Problems({ cluster }: { cluster: Cluster }) {
             </a>
           </li>
         )}
-        {notes.map((note) => (
-          <li key={note}>
-            <p>{formatNote(note)}</p>
-            {/^(gateway|events for|there is no backup)/i.test(note) && (
-              <a class="button" href={href("services")}>
-                View
-              </a>
-            )}
-          </li>
-        ))}
+        {notes.map((note) => {
+          const page = pageOfNote(cluster, note);
+          return (
+            <li key={note}>
+              <p>{formatNote(note)}</p>
+              {page && (
+                <a class="button" href={href(page)}>
+                  View
+                </a>
+              )}
+            </li>
+          );
+        })}
       </ul>
     </section>
   );
@@ -145,7 +177,19 @@ function Stat({ name, value, children }: { name: string; value: string; children
 }
 
 function Repair({ cluster: { repair } }: { cluster: Cluster }) {
-  if (repair.shards_left === 0) return <Stat name="Repair" value="Nothing to rebuild" />;
+  if (repair.state === "idle") return <Stat name="Repair" value="Nothing to rebuild" />;
+  if (repair.state !== "running") {
+    const [value, text] = {
+      paused: ["Paused", "Lost shards are neither counted nor rebuilt."],
+      stalled: ["No progress", `${pluralize(repair.shards_left, "shard")} to rebuild.`],
+      waiting: ["Waiting", "Nodes that are down are rebuilt once they are taken out."],
+    }[repair.state] as [string, string];
+    return (
+      <Stat name="Repair" value={value}>
+        <p>{text}</p>
+      </Stat>
+    );
+  }
   const secondsLeft = repair.seconds_left;
   return (
     <Stat name="Repair" value={secondsLeft ? `${formatDuration(secondsLeft)} left` : "Estimating time left"}>
@@ -154,6 +198,12 @@ function Repair({ cluster: { repair } }: { cluster: Cluster }) {
       </p>
     </Stat>
   );
+}
+
+function describeHostTolerance({ hosts, nodes, nodes_that_may_be_lost: nodeCount }: Cluster): string {
+  if (hosts.may_be_lost === null || (hosts.count === nodes.length && hosts.may_be_lost === nodeCount)) return "";
+  if (hosts.count === 1) return "All nodes share one host, which must not fail. ";
+  return `${hosts.may_be_lost ? pluralize(hosts.may_be_lost, "host") : "No host"} may fail. `;
 }
 
 function FailureTolerance({ cluster }: { cluster: Cluster }) {
@@ -167,6 +217,7 @@ function FailureTolerance({ cluster }: { cluster: Cluster }) {
     <Stat name="Failure tolerance" value={value}>
       <p>
         {cluster.stripes_unreadable > 0 && `${pluralize(cluster.stripes_unreadable, "stripe")} cannot be read. `}
+        {describeHostTolerance(cluster)}
         {`${replicaCount ? pluralize(replicaCount, "metadata replica") : "No metadata replica"} may fail. `}
         {!cluster.stripes_counted_all && "Not all objects were checked, so the actual tolerance may be lower."}
       </p>
@@ -186,15 +237,16 @@ function FreeCapacity({ cluster: { space } }: { cluster: Cluster }) {
   );
 }
 
-function Rebalancing({ cluster: { rebalancing } }: { cluster: Cluster }) {
+function Rebalancing({ cluster: { rebalancing, repair } }: { cluster: Cluster }) {
   const slotCount = rebalancing.slots_moving + rebalancing.slots_waiting;
   if (!slotCount) return <Stat name="Rebalancing" value="Nothing to move" />;
   const secondsLeft = rebalancing.seconds_left;
-  const value = rebalancing.paused
-    ? "Paused"
-    : secondsLeft
-      ? `${formatDuration(secondsLeft)} left`
-      : "Estimating time left";
+  const value =
+    rebalancing.paused || repair.state === "paused"
+      ? "Paused"
+      : secondsLeft
+        ? `${formatDuration(secondsLeft)} left`
+        : "Estimating time left";
   return (
     <Stat name="Rebalancing" value={value}>
       <p>

@@ -1,4 +1,4 @@
-// The Services page: metadata replicas, gateways, backups and event delivery.
+// The Services page: metadata replicas, gateways, links, backups, event delivery and shares.
 
 import { useState } from "preact/hooks";
 import { type Backup, backUpMetadata, type Cluster, getServices, type Replica } from "../lib/admin.ts";
@@ -8,8 +8,10 @@ import { ErrorNotice, Heading, LoadStatus, Pager, Section, Status, showToast } f
 import { useAction, useLoad, useLocalPages } from "../ui/load.ts";
 import { Table } from "../ui/table.tsx";
 import { AdminCommand, ReplicaDownAdvice } from "./advice.tsx";
+import { LinksAndClocks } from "./links.tsx";
 import { useCluster } from "./overview.tsx";
 import { isAllowed, type PageProps } from "./props.ts";
+import { Shares } from "./shares.tsx";
 
 const POLL_INTERVAL_MS = 5000;
 /**
@@ -26,17 +28,19 @@ export function Services({ currentUser }: PageProps) {
     <>
       <Heading>Services</Heading>
       <LoadStatus load={cluster.error ? cluster : services} />
-      {services.value && <Replicas replicas={services.value.replicas} />}
+      {services.value && !services.error && <Replicas replicas={services.value.replicas} />}
       {services.value && cluster.value && (
         <>
           <MetadataGroups cluster={cluster.value} />
           <Gateways cluster={cluster.value} />
+          <LinksAndClocks cluster={cluster.value} />
           <Backups
             backups={services.value.backups}
             canBackUp={isAllowed(currentUser, "tenfour:UpdateCluster")}
             reload={services.reload}
           />
           <EventTargets cluster={cluster.value} />
+          <Shares />
         </>
       )}
     </>
@@ -165,7 +169,7 @@ function Backups({ backups, canBackUp, reload }: { backups: Backup[]; canBackUp:
       </p>
       {backups.length === 0 && (
         <p>
-          <Status kind="warning">There is no backup yet.</Status>
+          <Status kind="warning">There is no backup that can be restored.</Status>
         </p>
       )}
       <Table

@@ -1,9 +1,10 @@
-// Browser steps for the charts, the page of services, and the advice for each kind of deployment.
+// Browser steps for the charts, the pages of services and jobs, and the advice for each kind of deployment.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
+import { KEYS } from "./cluster.mjs";
 import { bucketClient, helpersFor } from "./helpers.mjs";
 
 export function operationSteps(page, cluster, { inspect }) {
-  const { button, link, open, text } = helpersFor(page);
+  const { button, confirm, link, open, text } = helpersFor(page);
   const section = (name) => page.getByRole("region", { name, exact: true });
   const legendShows = (title, pattern) =>
     page.locator(".chart", { hasText: title }).locator(".legend", { hasText: pattern }).waitFor();
@@ -32,6 +33,58 @@ export function operationSteps(page, cluster, { inspect }) {
       await inspect(page, "services-degraded");
       await cluster.signal("meta-3", "SIGCONT");
       await section("Metadata replicas").getByRole("rowheader", { name: "meta-3" }).waitFor();
+    },
+    "pauses repair and starts maintenance, and the overview agrees": async () => {
+      await link("Jobs").click();
+      await button("Pause repair").click();
+      await text("lost shards are not rebuilt");
+      await confirm("Pause");
+      await button("Start maintenance").click();
+      await confirm("Start");
+      await text(/Maintenance lasts another (2 hours|1\d\d minutes)/);
+      await button("Resume repair").waitFor();
+      await inspect(page, "jobs-paused");
+      await link("Overview").click();
+      await text(/The job repair is paused/);
+      await text(/Maintenance lasts another/);
+      await page.locator(".stats > div", { hasText: "Repair" }).getByText("Paused").waitFor();
+      equal(await page.getByText(/Nothing to rebuild|All 14 nodes are up/).count(), 0);
+      await link("Jobs").click();
+      await button("Resume repair").click();
+      await button("End maintenance").click();
+      await button("Pause repair").waitFor();
+      await text("No maintenance is in progress.");
+    },
+    "shows shares, broken links, wrong clocks, slow disks and a stalled repair": async () => {
+      await cluster.admin("quota", "set", "--user", KEYS.access, "--weight", "3", "--bytes-per-second", "2GiB");
+      // These faults need several hosts, or minutes, so they are mocked.
+      await page.route("**/v1/cluster", async (route) => {
+        const json = await (await route.fetch()).json();
+        json.broken_links.push({ from: 'gateway "<b>a"', to: "node n3" });
+        json.wrong_clocks.push({ process: "node n2", offset_ms: -7_200_000 });
+        json.slow_disks.push({ node: 4, target: 4, operation: "flush", seconds: 0.375, median_seconds: 0.002 });
+        Object.assign(json.repair, { state: "stalled", shards_left: 12 });
+        await route.fulfill({ json });
+      });
+      await link("Services").click();
+      await section("Shares").getByRole("row", { name: "3 2.0 GiB/s unlimited" }).waitFor();
+      await section("Links and clocks").getByRole("row", { name: '"<b>a" cannot reach node n3' }).waitFor();
+      await text("clock is 2 hours behind");
+      await open("host?id=4");
+      await text("A flush takes 375 ms, and 2.0 ms on the median disk.");
+      await link("Overview").click();
+      await text("No progress");
+      await page.unrouteAll({ behavior: "ignoreErrors" });
+      await cluster.admin("quota", "remove", "--user", KEYS.access);
+    },
+    "without a majority of the replicas, the overview says which run, and is not healthy": async () => {
+      await link("Overview").click();
+      await page.locator(".health").waitFor();
+      for (const name of ["meta-2", "meta-3"]) await cluster.signal(name, "SIGSTOP");
+      await text(/no majority .* replica 1 at .* is running, but none responds at/);
+      equal(await page.locator(".health").count(), 0);
+      for (const name of ["meta-2", "meta-3"]) await cluster.signal(name, "SIGCONT");
+      await page.locator(".health").waitFor();
     },
     "takes a backup of the metadata": async () => {
       await open("services");
