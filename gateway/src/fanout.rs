@@ -33,7 +33,7 @@ pub(crate) use availability::write_shape;
 
 use crate::failpoints;
 use crate::memory::{RecordBuffer, RecordBufferGuard};
-use crate::nodes::{Credit, Inbox, NodeError, StoreAck, StoreResponse};
+use crate::nodes::{Credit, Inbox, NodeError, StoreAck, StoreResponse, reserve};
 use crate::shared::GatewayState;
 use crate::stripe::{AddressedStripe, EncodedStripe, StripeError};
 use availability::ShardLimits;
@@ -50,7 +50,8 @@ use tenfour_ops::transport::TransportSet;
 use tenfour_placement::{ClusterMap, Tolerance};
 use tenfour_rdma::Frozen;
 use tenfour_types::Scaled;
-use tenfour_types::flow::Flow;
+use tenfour_types::flow::{Flow, ReserveAccess};
+use tenfour_types::level::SPACE_RECOVERY_LEVEL;
 use tenfour_types::limits::{PARITY_SHARDS, TOTAL_SHARDS};
 use tenfour_types::shard_service::ShardError;
 use tenfour_types::{DiskId, Epoch, NodeId, PlacementOverride, Shape, ShardIndex, StripeRow};
@@ -149,13 +150,19 @@ pub(crate) async fn write_stripe_shards(
     encoded_stripe: EncodedStripe,
     on_buffers_final: impl FnOnce(&AddressedStripe),
 ) -> Result<DurableStripe, FanoutError> {
-    write_stripe_shards_for_flow(
+    // Overwritten and deleted data is freed only after the next backup.
+    let access = if encoded_stripe.id().is_backup() {
+        ReserveAccess::Half
+    } else {
+        reserve::current_access()
+    };
+    let write = write_stripe_shards_for_flow(
         gateway_state,
         Flow::default(),
         encoded_stripe,
         on_buffers_final,
-    )
-    .await
+    );
+    reserve::with_access(access, write).await
 }
 
 /// Like [`write_stripe_shards`], for a stripe that belongs to one user.
@@ -165,6 +172,14 @@ pub(crate) async fn write_stripe_shards_for_flow(
     encoded_stripe: EncodedStripe,
     on_buffers_final: impl FnOnce(&AddressedStripe),
 ) -> Result<DurableStripe, FanoutError> {
+    let access = reserve::current_access();
+    let flow = if access != ReserveAccess::None
+        && gateway_state.metadata.level() >= SPACE_RECOVERY_LEVEL
+    {
+        Flow::with_reserve_access(access)
+    } else {
+        flow
+    };
     let deadline = Instant::now() + gateway_state.write_timeout;
     let reservation = placement::reserve_placement(
         gateway_state,
@@ -537,9 +552,12 @@ impl<'a> Fanout<'a> {
             .filter_map(|disk| Some(self.map.node_of(disk)?.0))
             .collect();
         nodes.sort_unstable();
-        let max_shards_per_node = nodes.chunk_by(u32::eq).map(<[u32]>::len).max();
+        let domain_of = |node: &u32| self.map.spread_domain_of_node(NodeId(*node));
+        let mut domains: Vec<NodeId> = nodes.iter().map(domain_of).collect();
+        domains.sort_unstable();
+        let max_shards_per_domain = domains.chunk_by(NodeId::eq).map(<[NodeId]>::len).max();
         assert!(
-            !self.has_spread_rule || max_shards_per_node <= Some(PARITY_SHARDS),
+            !self.has_spread_rule || max_shards_per_domain <= Some(PARITY_SHARDS),
             "stripe {} breaks the spread rule: its shards are on nodes {nodes:?}",
             self.stripe.id()
         );

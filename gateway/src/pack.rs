@@ -27,7 +27,7 @@ use crate::shared::GatewayState;
 use crate::stripe::{EncodedStripe, StripeBuilder, buffer_sizes};
 use batch_timer::BatchTimer;
 use futures::future::join_all;
-use layout::{PackLayout, TINY_BYTES_MAX, plan_layout};
+use layout::{PackLayout, TINY_BYTES_MAX, plan_contiguous, plan_layout};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -53,7 +53,7 @@ pub(crate) const MEDIUM_BYTES_MAX: usize = SHARD_BYTES_MAX;
 /// Number of a metadata group's medium objects in progress from which they share stripes.
 const MEDIUM_OBJECTS_MIN: usize = 3;
 /// Maximum number of objects per stripe.
-const STRIPE_OBJECTS_MAX: usize = 128;
+pub(crate) const STRIPE_OBJECTS_MAX: usize = 128;
 /// Total memory for small objects. An object is charged its size plus [`OBJECT_OVERHEAD_BYTES`].
 /// The charge lasts from the object's first received byte until it is copied into a stripe.
 const MEMORY_BUDGET_BYTES: usize = 64 << 20;
@@ -101,7 +101,10 @@ pub(crate) struct StripeBatch {
     batch_number: u64,
     started_at: Instant,
     object_count: usize,
+    plan_layout: LayoutPlanner,
 }
+
+type LayoutPlanner = fn(&[usize], &RangeInclusive<Shape>) -> Option<PackLayout>;
 
 #[derive(Default)]
 struct PackerState {
@@ -260,6 +263,25 @@ impl Packer {
         handles
     }
 
+    /// Writes objects in a stripe that they share with no others, without padding. The write runs
+    /// in the caller's task, and so has its access to the disks' reserves.
+    pub(crate) async fn write_densely(
+        self: &Arc<Self>,
+        group_id: MetaGroupId,
+        objects: Vec<SmallObject>,
+    ) -> Vec<PackHandle> {
+        let (pending_objects, handles): (Vec<_>, _) =
+            objects.into_iter().map(new_pending_object).unzip();
+        let batch = self
+            .state
+            .lock()
+            .start_batch(self, pending_objects.len(), plan_contiguous);
+        batch
+            .write_metadata_group_objects(group_id, pending_objects)
+            .await;
+        handles
+    }
+
     fn add_pending_objects(
         self: &Arc<Self>,
         group_id: MetaGroupId,
@@ -329,17 +351,24 @@ impl PackerState {
 
     fn take_batch(&mut self, packer: &Arc<Packer>) -> ReadyBatch {
         let pending_by_group = std::mem::take(&mut self.pending_by_group);
+        let batch = self.start_batch(packer, count_objects(&pending_by_group), plan_layout);
+        (batch, pending_by_group)
+    }
+
+    fn start_batch(
+        &mut self,
+        packer: &Arc<Packer>,
+        object_count: usize,
+        plan_layout: LayoutPlanner,
+    ) -> Arc<StripeBatch> {
         let now = Instant::now();
-        let batch_number = self.timer.start_batch(now);
-        (
-            Arc::new(StripeBatch {
-                packer: packer.clone(),
-                batch_number,
-                started_at: now,
-                object_count: count_objects(&pending_by_group),
-            }),
-            pending_by_group,
-        )
+        Arc::new(StripeBatch {
+            packer: packer.clone(),
+            batch_number: self.timer.start_batch(now),
+            started_at: now,
+            object_count,
+            plan_layout,
+        })
     }
 }
 
@@ -489,6 +518,7 @@ async fn write_stripe(
     let encode_result = encode_stripe(
         gateway_state,
         stripe_ticket.id(),
+        batch.plan_layout,
         allowed_shapes,
         &mut objects,
     )
@@ -585,6 +615,7 @@ fn fill_stripe(
 async fn encode_stripe(
     gateway_state: &GatewayState,
     stripe_id: StripeId,
+    plan_layout: LayoutPlanner,
     allowed_shapes: &RangeInclusive<Shape>,
     objects: &mut [PendingObject],
 ) -> Result<(PackLayout, EncodedStripe), WriteError> {

@@ -5,18 +5,56 @@ const WEIGHT_BITS: u32 = 7;
 /// Starts a labelled message. No format version has this value.
 const LABEL_MARKER: u8 = 255;
 
+/// How much of a disk's *reserve* a write may use. The reserve is the free space that is kept from
+/// clients, for the work that frees space.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
+pub enum ReserveAccess {
+    #[default]
+    None,
+    /// For metadata backups and merging. They may free less than they write, so they must leave
+    /// some of the reserve.
+    Half,
+    /// For writes that are known to free more than they take.
+    All,
+}
+
 /// Nine bits of a hash of the user, and the user's weight. The default flow has weight 1, and
 /// leaves requests as they were before feature level 5.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct Flow(u16);
 
 impl Flow {
+    /// The flows that may use the reserve have weight fields above `WEIGHT_MAX`, and weight 1.
+    const HALF_RESERVE: Self = Self(126);
+    const WHOLE_RESERVE: Self = Self(127);
+
+    /// Returns the flow of background writes. Any access requires
+    /// [`SPACE_RECOVERY_LEVEL`](crate::level::SPACE_RECOVERY_LEVEL).
+    pub fn with_reserve_access(access: ReserveAccess) -> Self {
+        match access {
+            ReserveAccess::None => Self::default(),
+            ReserveAccess::Half => Self::HALF_RESERVE,
+            ReserveAccess::All => Self::WHOLE_RESERVE,
+        }
+    }
+
+    pub fn reserve_access(self) -> ReserveAccess {
+        match self {
+            Self::HALF_RESERVE => ReserveAccess::Half,
+            Self::WHOLE_RESERVE => ReserveAccess::All,
+            _ => ReserveAccess::None,
+        }
+    }
+
     pub fn new(user_hash: u64, weight: u8) -> Self {
         Self((user_hash as u16) << WEIGHT_BITS | u16::from(weight.clamp(1, WEIGHT_MAX)))
     }
 
     pub fn weight(self) -> u64 {
-        u64::from(self.0 % (1 << WEIGHT_BITS)).max(1)
+        match self.reserve_access() {
+            ReserveAccess::None => u64::from(self.0 % (1 << WEIGHT_BITS)).max(1),
+            ReserveAccess::Half | ReserveAccess::All => 1,
+        }
     }
 
     /// Labels an encoded message to a node.
@@ -49,6 +87,17 @@ impl Flow {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn no_user_has_access_to_the_reserve() {
+        for weight in 0..=u8::MAX {
+            assert_eq!(Flow::new(0, weight).reserve_access(), ReserveAccess::None);
+        }
+        for access in [ReserveAccess::None, ReserveAccess::Half, ReserveAccess::All] {
+            let (flow, _) = Flow::split_slot(Flow::with_reserve_access(access).label_slot(7));
+            assert_eq!((flow.reserve_access(), flow.weight()), (access, 1));
+        }
+    }
 
     #[test]
     fn labels_round_trip_and_default_flow_adds_none() {

@@ -409,7 +409,8 @@ pub struct DiskStatus {
     /// Bytes used by the stored shards, including their headers and padding.
     pub used_bytes: u64,
     /// Total capacity for shards, in bytes. This is less than the disk's nominal capacity if its
-    /// file system currently has too little free space.
+    /// file system currently has too little free space. It excludes the disk's reserve, and equals
+    /// `used_bytes` while the disk rejects clients' shards.
     pub capacity_bytes: u64,
     /// Number of flushes (`fdatasync`) since startup. A flush that covers several writes counts
     /// once.

@@ -5,6 +5,7 @@
 //! - `import` copies buckets from other S3 stores.
 //! - `lifecycle` expires objects and uploads.
 //! - `link_reports` reports broken network links.
+//! - `reclaim` is the part of repacking that frees space in a nearly full cluster.
 //! - `replication` replicates buckets to other S3 stores.
 //! - `rewrite` copies objects into new stripes, under one of four policies: `repack` combines
 //!   small objects, `merge` combines small appends, `restripe` applies the cluster's current shape,
@@ -21,6 +22,7 @@ mod lifecycle;
 mod link_reports;
 mod merge;
 mod prefault;
+mod reclaim;
 mod repack;
 mod replication;
 pub(crate) mod restripe;
@@ -30,9 +32,11 @@ pub use assignment::COMMAND_GATEWAY_SUFFIX;
 pub use merge::MergePass;
 
 use crate::gateway::Gateway;
+use crate::nodes::reserve;
 use std::sync::Arc;
 use std::time::Duration;
 use tenfour_metadata_client::jobs::{BackgroundTask, JobKind};
+use tenfour_types::flow::ReserveAccess;
 
 impl Gateway {
     /// Starts all jobs, which run until the returned tasks are dropped. The arguments are those of
@@ -48,10 +52,11 @@ impl Gateway {
             self.start_lifecycle(),
             self.start_event_delivery(),
             self.spawn_job(JobKind::Repack, move |gateway| {
-                gateway.repack_daily(has_automatic_backups)
+                gateway.repack_forever(has_automatic_backups)
             }),
             self.spawn_job(JobKind::Merge, move |gateway| {
-                gateway.merge_continuously(has_automatic_backups)
+                let merging = gateway.merge_continuously(has_automatic_backups);
+                reserve::with_access(ReserveAccess::Half, merging)
             }),
             self.spawn_job(JobKind::Restripe, move |gateway| {
                 gateway.restripe_when_needed(has_automatic_backups)

@@ -6,8 +6,8 @@
 //!
 //! Once a day, the gateway assigned to a metadata group slowly scans the group for candidates.
 //! Candidates of similar size are batched until a batch fills a stripe. Leftover candidates wait
-//! for the next day's scan. Repacking is skipped while the disks are nearly full, because it uses
-//! new space before it frees the old.
+//! for the next day's scan. This scan pauses while the disks are nearly full, because it may write
+//! much before a stripe is freed. [`super::reclaim`] takes over then.
 
 use super::rewrite::SourceVersion;
 use crate::gateway::Gateway;
@@ -25,14 +25,14 @@ use tenfour_metadata_client::jobs::JobKind;
 use tenfour_ops::OpError;
 use tenfour_ops::counters::increment;
 use tenfour_ops::transfer::{BodyStream as _, ReadRange, WriteError};
-use tenfour_types::level::REPACKING_LEVEL;
+use tenfour_types::level::{REPACKING_LEVEL, SPACE_RECOVERY_LEVEL};
 use tenfour_types::{Checksum, ChecksumKind, MetaGroupId};
 use tokio::time::{Instant, sleep};
 
 /// The first scan starts an hour after the gateway, and a failed one is repeated after an hour.
 const POLLS_PER_DAY: u32 = 24;
 /// Rows scanned per query.
-const ROWS_PER_PAGE: u32 = 1000;
+pub(super) const ROWS_PER_PAGE: u32 = 1000;
 /// The pause after a page is this multiple of the time that the page took, up to `PAUSE_MAX`.
 const PAUSE_FACTOR: u32 = 4;
 const PAUSE_MAX: Duration = Duration::from_secs(30);
@@ -40,8 +40,15 @@ const PAUSE_MAX: Duration = Duration::from_secs(30);
 const CONCURRENT_READS_MAX: usize = 16;
 
 impl Gateway {
+    pub(super) async fn repack_forever(self, has_automatic_backups: bool) {
+        tokio::join!(
+            self.repack_daily(has_automatic_backups),
+            self.reclaim_while_space_is_short(has_automatic_backups)
+        );
+    }
+
     /// Repacks the metadata groups that are assigned to this gateway, once a day.
-    pub(super) async fn repack_daily(self, has_automatic_backups: bool) {
+    async fn repack_daily(&self, has_automatic_backups: bool) {
         let day_length = self.state.lifecycle_day_length;
         let job = self.metadata().job(JobKind::Repack);
         let mut next_pass_times = BTreeMap::new();
@@ -89,11 +96,16 @@ impl Gateway {
         let mut moved_count = 0;
         loop {
             let started_at = Instant::now();
-            if !self.has_space_for(JobKind::Repack).await? {
-                tracing::warn!(
+            let has_space = if self.metadata().level() >= SPACE_RECOVERY_LEVEL {
+                !self.is_space_short().await?
+            } else {
+                self.has_space_for(JobKind::Repack).await?
+            };
+            if !has_space {
+                tracing::info!(
                     group = %group_id,
                     moved = moved_count,
-                    "repacking of small objects into full stripes is paused while the disks are \
+                    "the daily repacking of small objects is paused while the disks are \
                      nearly full"
                 );
                 return Ok(moved_count);
@@ -127,7 +139,7 @@ impl Gateway {
                 return Ok(moved_count);
             }
             page_cursor = next_page_cursor;
-            sleep((started_at.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX)).await;
+            pause_after_page(started_at).await;
         }
     }
 
@@ -135,26 +147,7 @@ impl Gateway {
     /// are skipped. If the remaining objects no longer fill a stripe, nothing is written and they
     /// stay in `batch`.
     async fn repack_batch(&self, group_id: MetaGroupId, batch: &mut Vec<RepackCandidate>) -> usize {
-        let batch_bytes = batch
-            .iter()
-            .map(|candidate| candidate.extent.bytes as usize)
-            .sum();
-        self.metadata()
-            .job(JobKind::Repack)
-            .throttle(batch_bytes)
-            .await;
-        let reads = std::mem::take(batch)
-            .into_iter()
-            .map(|candidate| async move {
-                let read_result = self.read_into_pack_buffer(&candidate).await;
-                read_result
-                    .inspect_err(|error| log_skipped(&candidate, error))
-                    .ok()
-                    .map(|small_object| (candidate, small_object))
-            });
-        let reads = futures::stream::iter(reads).buffered(CONCURRENT_READS_MAX);
-        let loaded_objects: Vec<(RepackCandidate, SmallObject)> =
-            reads.filter_map(std::future::ready).collect().await;
+        let loaded_objects = self.load_objects(std::mem::take(batch)).await;
         let (candidates, small_objects): (Vec<_>, Vec<_>) = loaded_objects.into_iter().unzip();
         if !fills_stripe(
             small_objects
@@ -165,21 +158,49 @@ impl Gateway {
             return 0;
         }
         let pack_handles = self.packer.enqueue_together(group_id, small_objects);
+        let results = self.commit_new_locations(candidates, pack_handles).await;
+        results.iter().filter(|result| result.is_ok()).count()
+    }
+
+    /// Reads the objects at the job's rate, and omits those that cannot be read.
+    pub(super) async fn load_objects(
+        &self,
+        candidates: Vec<RepackCandidate>,
+    ) -> Vec<(RepackCandidate, SmallObject)> {
+        let total_bytes = candidates
+            .iter()
+            .map(|candidate| candidate.extent.bytes as usize)
+            .sum();
+        self.metadata()
+            .job(JobKind::Repack)
+            .throttle(total_bytes)
+            .await;
+        let reads = candidates.into_iter().map(|candidate| async move {
+            let read_result = self.read_into_pack_buffer(&candidate).await;
+            read_result
+                .inspect_err(|error| log_skipped(&candidate, error))
+                .ok()
+                .map(|small_object| (candidate, small_object))
+        });
+        let reads = futures::stream::iter(reads).buffered(CONCURRENT_READS_MAX);
+        reads.filter_map(std::future::ready).collect().await
+    }
+
+    /// Returns each object's outcome, in order.
+    pub(super) async fn commit_new_locations(
+        &self,
+        candidates: Vec<RepackCandidate>,
+        pack_handles: Vec<PackHandle>,
+    ) -> Vec<Result<(), OpError>> {
         let commits =
             candidates
                 .into_iter()
                 .zip(pack_handles)
                 .map(|(candidate, pack_handle)| async move {
                     let commit_result = self.commit_new_location(&candidate, pack_handle).await;
-                    commit_result
-                        .inspect_err(|error| log_skipped(&candidate, error))
-                        .is_ok()
+                    commit_result.inspect_err(|error| log_skipped(&candidate, error))
                 });
-        join_all(commits)
-            .await
-            .into_iter()
-            .filter(|was_moved| *was_moved)
-            .count()
+        join_all(commits).await
     }
 
     async fn read_into_pack_buffer(
@@ -239,6 +260,10 @@ impl Gateway {
         increment(&self.counters().repacked_objects);
         Ok(())
     }
+}
+
+pub(super) async fn pause_after_page(started_at: Instant) {
+    sleep((started_at.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX)).await;
 }
 
 /// Checks `bytes` against the object's CRC-64 checksum, if it has one.

@@ -12,6 +12,7 @@
 use crate::gateway::Gateway;
 use crate::get::ObjectReader;
 use crate::memory::UserFlow;
+use crate::nodes::reserve;
 use crate::put::DurableData;
 use tenfour_encryption::DataKey;
 use tenfour_metadata_client::api::cluster::ClusterStatus;
@@ -25,7 +26,8 @@ use tenfour_ops::transfer::{
     AccessError, Authorize, AuthorizedBucket, BodyStream as _, BodySummary, ComputedDigests,
     ObjectSource, OpenObject, ReadError, ReadRange, SourceError,
 };
-use tenfour_types::level::APPEND_LEVEL;
+use tenfour_types::flow::ReserveAccess;
+use tenfour_types::level::{APPEND_LEVEL, SPACE_RECOVERY_LEVEL};
 use tenfour_types::limits::{LIST_KEYS_MAX, PARTS_MAX};
 use tenfour_types::{BucketId, Checksum, CommandId, MetaGroupId, ObjectKey, VersionId, VersionRef};
 
@@ -101,10 +103,14 @@ impl RewriteUnit {
 }
 
 impl Gateway {
-    /// Whether the cluster has room for a job's copies. What is left otherwise belongs to clients.
+    /// Whether the cluster has room for a job's copies. What is left otherwise belongs to clients. A
+    /// job with access to the disks' reserves continues until its writes are rejected.
     pub(super) async fn has_space_for(&self, kind: JobKind) -> Result<bool, MetadataError> {
-        let has_space =
-            !is_nearly_full(&self.metadata().cluster_query(queries::Status).await?, kind);
+        let can_use_reserve = reserve::current_access() != ReserveAccess::None
+            && self.metadata().level() >= SPACE_RECOVERY_LEVEL
+            && self.state.nodes.rejecting_disks().is_empty();
+        let has_space = can_use_reserve
+            || !is_nearly_full(&self.metadata().cluster_query(queries::Status).await?, kind);
         self.metadata().job(kind).set_waiting_for_space(!has_space);
         Ok(has_space)
     }

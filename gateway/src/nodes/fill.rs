@@ -86,6 +86,12 @@ impl DiskFillLevels {
             .unwrap_or(FILL_UNITS_PER_DISK)
     }
 
+    /// Whether some disk has at most `1 / divisor` of its capacity free.
+    pub(crate) fn has_disk_with_little_space(&self, divisor: u64) -> bool {
+        let mut free_units = self.free_units_by_disk.values();
+        free_units.any(|units| *units <= FILL_UNITS_PER_DISK.div_ceil(divisor))
+    }
+
     /// Returns the number of units by which a disk exceeds the tolerated fill level, or 0.
     pub(crate) fn excess_units(&self, disk: DiskId) -> u64 {
         self.excess_units_by_disk.get(&disk).copied().unwrap_or(0)

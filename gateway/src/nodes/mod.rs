@@ -24,6 +24,7 @@ mod path;
 mod peer;
 mod recheck;
 mod rejections;
+pub(crate) mod reserve;
 mod slots;
 mod slow_disks;
 mod wait_queue;
@@ -430,7 +431,9 @@ impl NodeRegistry {
     }
 
     pub(crate) fn record_rejection(&self, disk: DiskId, error: ShardError) {
-        self.state.rejections.record_if_persistent(disk, error);
+        self.state
+            .rejections
+            .record_if_persistent(disk, error, reserve::current_access());
         if error == ShardError::DiskFull {
             self.state.disk_full_notify.notify_one();
         }
@@ -443,9 +446,12 @@ impl NodeRegistry {
         let _ = self.state.recheck_sender.try_send((node, shard));
     }
 
-    /// Returns the disks that recently rejected a shard, with the reasons.
+    /// Returns the disks that recently rejected a shard that had at least this task's access to the
+    /// reserve, with the reasons.
     pub(crate) fn rejecting_disks(&self) -> BTreeMap<DiskId, RejectReason> {
-        self.state.rejections.recent_rejections()
+        self.state
+            .rejections
+            .recent_rejections(reserve::current_access())
     }
 
     pub(crate) fn disk_fill_levels(&self) -> Arc<DiskFillLevels> {

@@ -83,7 +83,7 @@ fn disk_bytes(geometry: StripeGeometry) -> usize {
     geometry.shape.disk_bytes(geometry.data_bytes)
 }
 
-fn plan_contiguous(
+pub(super) fn plan_contiguous(
     object_lengths: &[usize],
     allowed_shapes: &RangeInclusive<Shape>,
 ) -> Option<PackLayout> {

@@ -22,7 +22,7 @@ use super::rebuild::RebuildLimiter;
 use super::release::SegmentTruncator;
 use super::segment::{FIRST_RECORD_OFFSET, SegmentHeader, segment_file_name};
 use super::shared::SharedDiskState;
-use super::space::{SpaceState, WriteHead};
+use super::space::{AllocationPurpose, SpaceState, WriteHead};
 use crate::disk::{AlignedBuffer, Disk, IoEngine, write_zeroes};
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
@@ -370,16 +370,16 @@ impl<D: Disk> MaintenanceWorker<D> {
         ) = {
             let mut state = shared.space.lock();
             let may_use_spare_segments = std::mem::take(&mut state.needs_spare_segment);
-            let spare_segment_count = if may_use_spare_segments {
+            let segments_to_leave_free = if may_use_spare_segments {
                 0
             } else {
-                shared.space.spare_segment_count()
+                state.segments_to_leave_free(&shared.space, AllocationPurpose::CLIENT_SHARD)
             };
             let recyclable_segments = state.recyclable_segments();
             let free_segment_count =
                 state.count_free_given_recyclable(&shared.space, &recyclable_segments);
             state.free_segment_count = state.free_segment_count.max(free_segment_count);
-            if free_segment_count <= spare_segment_count {
+            if free_segment_count <= segments_to_leave_free {
                 drop(state);
                 self.mark_full(may_use_spare_segments);
                 return Ok(());

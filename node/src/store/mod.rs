@@ -72,10 +72,12 @@ use parking_lot::Mutex;
 use queue::{JobQueue, PushError};
 use reader::{ReadFailures, ReadJob, ReadLanes, Reader};
 use shared::{DiskHealth, SharedDiskState, spawn_storage_thread};
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
+use tenfour_metadata_client::api::claims::DiskProgress;
 use tenfour_types::flow::Flow;
 use tenfour_types::level::CHECKPOINTED_HEADERS_LEVEL;
 use tenfour_types::metrics::DiskMetrics;
@@ -129,6 +131,9 @@ pub struct DiskStore<M> {
     tombstone_lock: RwLock<()>,
     /// Cached contents of the disk's `topology` file.
     topology: Mutex<Option<Arc<Topology>>>,
+    progress_at_open: DiskProgress,
+    /// Those of [`Self::damaged_keys`] whose stripes have too few shards left to rebuild them.
+    unrecoverable_keys: Mutex<BTreeSet<ShardKey>>,
 }
 
 #[derive(Default)]
@@ -239,6 +244,14 @@ impl<M: RecordMemory> DiskStore<M> {
         let read_lanes = Arc::new(ReadLanes::new(QUEUE_JOBS_MAX));
         let shared_state: Arc<dyn ErasedDiskState> = Arc::new(Arc::clone(&shared));
         let threads = Mutex::default();
+        let progress_at_open = {
+            let (shard_count, shard_bytes) = shared.space.live_records_and_bytes();
+            DiskProgress {
+                sequence: shared.space.lock().next_sequence - open::RESTART_SEQUENCE_SKIP,
+                shard_count,
+                shard_bytes,
+            }
+        };
         let store = Self {
             append_queue: Arc::clone(&append_queue),
             read_lanes: Arc::clone(&read_lanes),
@@ -247,6 +260,8 @@ impl<M: RecordMemory> DiskStore<M> {
             settings,
             tombstone_lock: RwLock::new(()),
             topology,
+            progress_at_open,
+            unrecoverable_keys: Mutex::default(),
         };
         let maintenance_worker = MaintenanceWorker::new(Arc::clone(&shared))?;
         let compactor = Compactor::new(Arc::clone(&shared), Arc::clone(&append_queue))?;
@@ -335,7 +350,8 @@ impl<M: RecordMemory> DiskStore<M> {
         self.store_record_for_flow(Flow::default(), record, callback);
     }
 
-    /// Like [`Self::store_record`], taking turns with other flows.
+    /// Like [`Self::store_record`], taking turns with other flows. Some flows may use the
+    /// disk's reserve.
     pub fn store_record_for_flow(
         &self,
         flow: Flow,
@@ -357,10 +373,8 @@ impl<M: RecordMemory> DiskStore<M> {
             flow,
             bytes: record.header().payload_bytes,
         };
-        let (job, error) = match self
-            .append_queue
-            .push_with_cost(AppendJob::Store(record, callback), Some(cost))
-        {
+        let job = AppendJob::Store(record, flow.reserve_access(), callback);
+        let (job, error) = match self.append_queue.push_with_cost(job, Some(cost)) {
             Ok(()) => return,
             Err(PushError::Full(job)) => (job, ShardError::Overloaded),
             Err(PushError::Closed(job)) => (job, ShardError::DiskOutOfService),

@@ -165,6 +165,55 @@ async fn delete_object(gateway: &Gateway, key: &ObjectKey) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reclaiming_empties_half_deleted_stripes_and_then_stops() {
+    let cluster = Cluster::start_small().await;
+    let gateway = cluster.start_gateway().await;
+    let metadata = gateway.metadata();
+    let bucket_id = metadata.config().buckets.values().next().unwrap().id;
+    let group_id = metadata.index_groups()[0];
+    let keys = (0..).map(|number| ObjectKey::new(&format!("image-{number}")).unwrap());
+    let keys = keys.filter(|key| metadata.group_of(bucket_id, key) == group_id);
+    let images = (0..32).map(|seed| pseudo_random_bytes(seed, SMALL_OBJECT_BYTES));
+    let objects: Vec<_> = keys.zip(images).collect();
+    for batch in objects.chunks(16) {
+        let puts = batch
+            .iter()
+            .map(|(key, image)| put_with_optional_encryption(&gateway, key, image, false));
+        join_all(puts).await;
+    }
+    for (key, _) in objects.iter().step_by(2) {
+        delete_object(&gateway, key).await;
+    }
+    let live_bytes = 16 * SMALL_OBJECT_BYTES;
+    let data_bytes_once_released = async || loop {
+        let rows = cluster.stripe_rows().await;
+        if rows
+            .iter()
+            .map(|row| row.live_bytes as usize)
+            .sum::<usize>()
+            == live_bytes
+        {
+            break rows
+                .iter()
+                .map(|row| row.data_bytes as usize)
+                .sum::<usize>();
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    };
+    let data_bytes = async || {
+        let result = timeout(Duration::from_secs(60), data_bytes_once_released()).await;
+        result.expect("replaced data was not released")
+    };
+    assert!(data_bytes().await > live_bytes * 5 / 4);
+    assert!(gateway.reclaim_group(group_id).await.unwrap() > 0);
+    assert!(data_bytes().await <= live_bytes * 9 / 8);
+    assert_eq!(gateway.reclaim_group(group_id).await.unwrap(), 0);
+    for (key, image) in objects.iter().skip(1).step_by(2) {
+        assert_reads_back(&gateway, key.as_str(), image).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn repacking_frees_mostly_deleted_stripes_even_with_encrypted_objects() {
     let cluster = Cluster::start(14, 1).await;
     let master_keys = MasterKeys::from_single_key(&DataKey::random());

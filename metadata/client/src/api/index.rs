@@ -27,7 +27,7 @@ pub use import::{
 };
 pub use lifecycle::LifecycleScanProgress;
 pub use rejection::IndexRejection;
-pub use repack::{RepackCandidate, RepackPage};
+pub use repack::{ReclaimCandidate, ReclaimPage, RepackCandidate, RepackPage, is_worth_reclaiming};
 pub use responses::{
     IndexResponse, ListEntry, ListPage, ListRequest, ObjectView, PartPage, PendingRelease,
     SEGMENTS_MAX, STRIPE_STATES_MAX, STRIPES_MAX, Segment, StripePage, StripeState,
@@ -765,6 +765,13 @@ pub enum IndexQuery {
     /// Only a hint for garbage collection: old entries are dropped, and another group may still
     /// need a stripe.
     FreedCacheStripes { start: u64 },
+    /// Small objects whose stripes would take less space if they held only their live data. The
+    /// fields are those of `Repackable`.
+    Reclaimable {
+        after: Option<Vec<u8>>,
+        limit: u32,
+        bytes_max: u32,
+    },
 }
 
 /// Selects stripe rows through the secondary index, without a full scan.

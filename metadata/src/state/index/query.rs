@@ -237,6 +237,16 @@ fn execute_query(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse,
             *limit,
             *bytes_max,
         )?),
+        IndexQuery::Reclaimable {
+            after: start_after,
+            limit,
+            bytes_max,
+        } => IndexResponse::Reclaimable(repack::find_reclaimable(
+            table,
+            start_after.as_deref(),
+            *limit,
+            *bytes_max,
+        )?),
         IndexQuery::FreedCacheStripes { start } => {
             cache_release::list_freed_stripes(table, *start)?
         }

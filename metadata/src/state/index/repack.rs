@@ -9,7 +9,8 @@ use crate::state::keys;
 use crate::state::rows::{self, LeaseRow, ReleaseItem, VersionRow};
 use crate::table::{ScanControl, Space, Table, TableError};
 use tenfour_metadata_client::api::index::{
-    IndexRejection, IndexReply, IndexSuccess, RepackCandidate, RepackPage,
+    IndexRejection, IndexReply, IndexSuccess, ReclaimCandidate, ReclaimPage, RepackCandidate,
+    RepackPage, is_worth_reclaiming,
 };
 
 use tenfour_types::{
@@ -32,6 +33,59 @@ pub(super) fn find_candidates(
     limit: u32,
     object_bytes_max: u32,
 ) -> Result<RepackPage, TableError> {
+    let page = scan_small_objects(table, start_after, limit, object_bytes_max)?;
+    let candidates = page
+        .objects_and_stripes
+        .into_iter()
+        .filter(|(object, row)| is_poorly_packed(&object.extent, row, object_bytes_max))
+        .map(|(object, _)| object);
+    Ok(RepackPage {
+        candidates: candidates.collect(),
+        next_cursor: page.next_cursor,
+    })
+}
+
+/// Like [`find_candidates`], but returns the objects whose stripes waste space.
+pub(super) fn find_reclaimable(
+    table: &dyn Table,
+    start_after: Option<&[u8]>,
+    limit: u32,
+    object_bytes_max: u32,
+) -> Result<ReclaimPage, TableError> {
+    let page = scan_small_objects(table, start_after, limit, object_bytes_max)?;
+    let wastes_space = |row: &StripeRow| {
+        let shape = row.shape();
+        let dense_bytes = u64::from(row.live_bytes) * shape.total_shard_count() as u64
+            / shape.data_shard_count() as u64;
+        is_worth_reclaiming(dense_bytes, row.disk_bytes() as u64)
+    };
+    let candidates = page
+        .objects_and_stripes
+        .into_iter()
+        .filter(|(_, row)| wastes_space(row))
+        .map(|(object, row)| ReclaimCandidate {
+            object,
+            stripe_live_bytes: row.live_bytes,
+            stripe_disk_bytes: row.disk_bytes() as u32,
+        });
+    Ok(ReclaimPage {
+        candidates: candidates.collect(),
+        next_cursor: page.next_cursor,
+    })
+}
+
+/// One page of the objects that repacking can move, with their stripes.
+struct SmallObjects {
+    objects_and_stripes: Vec<(RepackCandidate, StripeRow)>,
+    next_cursor: Option<Vec<u8>>,
+}
+
+fn scan_small_objects(
+    table: &dyn Table,
+    start_after: Option<&[u8]>,
+    limit: u32,
+    object_bytes_max: u32,
+) -> Result<SmallObjects, TableError> {
     let start_key = start_after.map_or(Vec::new(), |start_after| [start_after, &[0]].concat());
     let mut small_objects = Vec::new();
     let mut row_count = 0;
@@ -78,19 +132,16 @@ pub(super) fn find_candidates(
         }
         Ok(ScanControl::Continue)
     })?;
-    let mut page = RepackPage {
-        candidates: Vec::new(),
-        next_cursor: last_key.filter(|_| has_more),
-    };
-    for candidate in small_objects {
+    let mut objects_and_stripes = Vec::new();
+    for object in small_objects {
         let stripe_row: Option<StripeRow> =
-            rows::get(table, Space::Stripes, &candidate.extent.stripe.to_bytes())?;
-        if stripe_row.is_some_and(|row| is_poorly_packed(&candidate.extent, &row, object_bytes_max))
-        {
-            page.candidates.push(candidate);
-        }
+            rows::get(table, Space::Stripes, &object.extent.stripe.to_bytes())?;
+        objects_and_stripes.extend(stripe_row.map(|row| (object, row)));
     }
-    Ok(page)
+    Ok(SmallObjects {
+        objects_and_stripes,
+        next_cursor: last_key.filter(|_| has_more),
+    })
 }
 
 /// Whether the object spans too many shards, or uses too much disk space. The stripe's disk space

@@ -37,6 +37,7 @@ use commit::{
 use moves::MoveResultSender;
 use std::sync::Arc;
 use tenfour_erasure::crc64;
+use tenfour_types::flow::ReserveAccess;
 use tenfour_types::record::RecordStamp;
 use tenfour_types::shard_service::ShardError;
 
@@ -58,7 +59,7 @@ type AllocationResult<F, M> = (
 );
 
 pub(super) enum AppendJob<M> {
-    Store(VerifiedRecord<M>, StoreCallback<M>),
+    Store(VerifiedRecord<M>, ReserveAccess, StoreCallback<M>),
     Delete(Vec<ShardKey>, DeleteCallback),
     /// Live records and tombstones that the compactor is moving out of an old segment.
     Move(MoveBatch, MoveResultSender),
@@ -71,7 +72,7 @@ pub(super) enum AppendJob<M> {
 impl<M: RecordMemory> AppendJob<M> {
     pub(super) fn reject(self, error: ShardError) {
         match self {
-            Self::Store(record, callback) => {
+            Self::Store(record, _, callback) => {
                 callback(StoreOutcome {
                     buffer: record.into_memory(),
                     result: Err(error),
@@ -149,8 +150,8 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
                     drop(result_sender.send(result));
                     self.checkpoint_if_backfilled();
                 }
-                AppendJob::Store(record, callback) => {
-                    batch = self.add_record_to_batch(batch, record, callback);
+                AppendJob::Store(record, reserve_access, callback) => {
+                    batch = self.add_record_to_batch(batch, record, reserve_access, callback);
                     if batch.total_bytes() >= BATCH_BYTES_MAX {
                         self.commit_batch(batch);
                         batch = UnwrittenBatch::new();
@@ -188,6 +189,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         &mut self,
         mut batch: UnwrittenBatch<D::File, M>,
         mut record: VerifiedRecord<M>,
+        reserve_access: ReserveAccess,
         callback: StoreCallback<M>,
     ) -> UnwrittenBatch<D::File, M> {
         let key = record.key();
@@ -211,8 +213,11 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         }
         let replaced_row = lookup_result.ok();
         let record_bytes = record.header().record_bytes() as u32;
-        let (batch, allocation) =
-            self.allocate_log_space(batch, record_bytes, AllocationPurpose::Shard);
+        let (batch, allocation) = self.allocate_log_space(
+            batch,
+            record_bytes,
+            AllocationPurpose::Shard(reserve_access),
+        );
         let (segment_number, offset, stamp) = match allocation {
             Ok(allocation) => allocation,
             Err(error) => {

@@ -23,6 +23,8 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use state::AppendLocation;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use tenfour_types::flow::ReserveAccess;
+use tenfour_types::invariant;
 
 pub(super) struct SpaceAccounting<F> {
     state: Mutex<SpaceState<F>>,
@@ -48,12 +50,16 @@ pub(super) struct SpaceAccounting<F> {
 /// from a full disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum AllocationPurpose {
-    Shard,
+    Shard(ReserveAccess),
     Tombstone,
     MovedShard,
     /// A tombstone that compaction writes. Compaction writes one to delete the old copy of a moved
     /// shard, and also moves existing tombstones.
     MovedTombstone,
+}
+
+impl AllocationPurpose {
+    pub(super) const CLIENT_SHARD: Self = Self::Shard(ReserveAccess::None);
 }
 
 pub(super) enum AllocationOutcome<F> {
@@ -88,8 +94,10 @@ impl<F> SpaceAccounting<F> {
         // The real number of free segments is not known yet. Start with a count that is just high
         // enough to let tombstones be appended to the active segment. Otherwise, on a full disk,
         // that segment would never fill up, and so never be sealed and compacted.
-        space.lock().free_segment_count =
-            space.segments_to_leave_free(AllocationPurpose::Tombstone);
+        let mut state = space.lock();
+        state.free_segment_count =
+            state.segments_to_leave_free(&space, AllocationPurpose::Tombstone);
+        drop(state);
         space
     }
 
@@ -109,7 +117,8 @@ impl<F> SpaceAccounting<F> {
         purpose: AllocationPurpose,
     ) -> AllocationOutcome<F> {
         let mut state = self.lock();
-        match state.append_location(record_bytes, purpose, self.segments_to_leave_free(purpose)) {
+        let segments_to_leave_free = state.segments_to_leave_free(self, purpose);
+        match state.append_location(record_bytes, purpose, segments_to_leave_free) {
             AppendLocation::ActiveSegment => {}
             AppendLocation::NextSegment => return AllocationOutcome::NextSegment,
             AppendLocation::Full => return AllocationOutcome::Full,
@@ -134,6 +143,10 @@ impl<F> SpaceAccounting<F> {
         let offset = head.end_offset;
         let file = Arc::clone(&head.file);
         head.end_offset += record_bytes;
+        invariant!(
+            head.end_offset <= head.ready_end_offset.min(head.limit_offset),
+            "a record in segment {segment_number} ends beyond the allocated space"
+        );
         if needs_maintenance {
             self.maintenance_wakeup.notify_one();
         }
@@ -152,8 +165,8 @@ impl<F> SpaceAccounting<F> {
     pub(super) fn wait_for_space(&self, record_bytes: u32, purpose: AllocationPurpose) {
         let mut state = self.lock();
         while !state.is_stopping {
-            match state.append_location(record_bytes, purpose, self.segments_to_leave_free(purpose))
-            {
+            let segments_to_leave_free = state.segments_to_leave_free(self, purpose);
+            match state.append_location(record_bytes, purpose, segments_to_leave_free) {
                 AppendLocation::NotReady => {}
                 AppendLocation::NeedsSpareSegment => state.needs_spare_segment = true,
                 AppendLocation::ActiveSegment

@@ -14,6 +14,7 @@ use crate::store::index::{
 use crate::store::segment::{FIRST_RECORD_OFFSET, SegmentHeader};
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
+use tenfour_types::invariant;
 use tenfour_types::record::{RECORD_BYTES_MAX, record_bytes};
 
 /// Maximum bytes that compaction moves per flush, unless a single record is longer.
@@ -59,7 +60,7 @@ pub(in crate::store) struct SpaceState<F> {
     pub(super) live_records_and_bytes: (u64, u64),
     pub(in crate::store) active_head: Option<WriteHead<F>>,
     pub(in crate::store) next_head: Option<WriteHead<F>>,
-    /// Whether no segment is available for shards.
+    /// Whether no segment is available for clients' shards.
     pub(in crate::store) is_full_for_shards: bool,
     /// Whether no segment is available even for moved records or tombstones.
     pub(in crate::store) is_completely_full: bool,
@@ -70,8 +71,7 @@ pub(in crate::store) struct SpaceState<F> {
     /// Disk usage of the shard index when it was last complete. A rebuild needs this much space.
     /// `None` if the index has been incomplete since startup.
     pub(in crate::store) complete_index_bytes: Option<u64>,
-    /// Whether tombstones or moved records are waiting for a spare segment. A few free segments are
-    /// reserved as spares for those two kinds of record.
+    /// Whether a record is waiting for one of the free segments that clients' shards may not use.
     pub(in crate::store) needs_spare_segment: bool,
     pub(in crate::store) is_stopping: bool,
     /// Whether an append is in progress. Initially true, because the appender starts by erasing any
@@ -263,7 +263,7 @@ impl<F> SpaceState<F> {
             (Some(_), _) if is_below_reserve => AppendLocation::Full,
             (Some(head), Some(_)) if record_fits(head, 0) => active_segment_if_ready(head),
             (_, Some(_))
-                if purpose == AllocationPurpose::Shard
+                if matches!(purpose, AllocationPurpose::Shard(_))
                     && self.free_segment_count < segments_to_leave_free =>
             {
                 AppendLocation::Full
@@ -277,7 +277,7 @@ impl<F> SpaceState<F> {
             (Some(head), None) if record_fits(head, head.tombstone_reserve_bytes()) => {
                 active_segment_if_ready(head)
             }
-            (_, None) if purpose != AllocationPurpose::Shard && !self.is_completely_full => {
+            (_, None) if purpose != AllocationPurpose::CLIENT_SHARD && !self.is_completely_full => {
                 AppendLocation::NeedsSpareSegment
             }
             (_, None) if self.is_full_for_shards => AppendLocation::Full,
@@ -370,6 +370,11 @@ impl<F> SpaceState<F> {
     /// Starts a new generation of a segment, ending the previous one. Returns whether the segment
     /// already existed.
     pub(in crate::store) fn start_generation(&mut self, header: SegmentHeader) -> bool {
+        invariant!(
+            !self.is_active_or_next(header.number),
+            "segment {} is recycled while it is being written",
+            header.number
+        );
         let previous_segment = self.segments.insert(header.number, Segment::new(header));
         if let Some(previous) = &previous_segment {
             self.segments_by_live_bytes
@@ -490,6 +495,11 @@ impl<F> SpaceState<F> {
                     self.clear_full_flags();
                 }
             }
+            invariant!(
+                self.segments_by_live_bytes.len() == self.segments.len(),
+                "the segments' order by live bytes has lost track of segment {}",
+                row.segment_number
+            );
         }
     }
 
@@ -705,7 +715,7 @@ mod tests {
                 let needs_next_segment = head.needs_next_segment(0);
                 state.active_head = Some(head);
                 for purpose in [
-                    AllocationPurpose::Shard,
+                    AllocationPurpose::CLIENT_SHARD,
                     AllocationPurpose::MovedShard,
                     AllocationPurpose::Tombstone,
                 ] {

@@ -6,7 +6,7 @@
 //! wasted when a record does not fit at the end of a new segment.
 
 use super::state::MOVE_BATCH_BYTES_MAX;
-use super::{Segment, SpaceAccounting, SpaceState};
+use super::{AllocationPurpose, Segment, SpaceAccounting, SpaceState};
 use crate::disk::BLOCK_BYTES;
 use crate::store::index::LiveStats;
 use crate::store::record::TOMBSTONES_PER_RECORD_MAX;
@@ -14,8 +14,9 @@ use crate::store::segment::{FIRST_RECORD_OFFSET, SegmentHeader};
 use std::sync::atomic::Ordering;
 use tenfour_types::record::RECORD_BYTES_MAX;
 
-/// Maximum number of segments compacted together.
-const VICTIMS_MAX: usize = 16;
+/// Maximum number of segments compacted together. Their dead bytes must add up to a whole segment,
+/// even if each has only a sixteenth.
+const VICTIMS_MAX: usize = 64;
 /// Maximum number of tombstone records per flush.
 const TOMBSTONE_RECORDS_MAX: usize = 16;
 
@@ -43,7 +44,8 @@ impl<F> SpaceAccounting<F> {
 
 impl<F> SpaceState<F> {
     pub(in crate::store) fn is_nearly_full(&self, space: &SpaceAccounting<F>) -> bool {
-        self.count_free_segments(space) <= space.spare_segment_count() + space.segments_max() / 16
+        let reserved_count = self.segments_to_leave_free(space, AllocationPurpose::CLIENT_SHARD);
+        self.count_free_segments(space) <= reserved_count + space.segments_max() / 16
     }
 
     /// Returns the segments to compact.

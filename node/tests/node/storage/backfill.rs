@@ -288,7 +288,8 @@ fn space_is_reserved_for_rebuilding_a_lost_index() {
     // Until the index is rebuilt, the disk store reserves space for it. It reserves 1/64 of the
     // total size of the unindexed segments.
     let segment_bytes = 64 << 10;
-    let spare_segment_count = 3;
+    // Three spare segments, and a reserve of five.
+    let spare_segment_count = 8;
     let mut fixture = DiskFixture::new();
     let disk_settings = test_disk_settings(segment_bytes, 1000);
     let disk_store = create_disk_store(fixture.disk.clone(), disk_settings).unwrap();

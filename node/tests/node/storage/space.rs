@@ -5,13 +5,14 @@
 
 use super::{SEGMENT_BYTES, SMALL_SHARD_BYTES, store_when_space_is_free};
 use crate::support::{
-    DiskFixture, TestStore, copy_dir, create_disk_store, delete_keys, fetch_and_check,
-    open_disk_store, recv_with_timeout, shard_key, start_shard_write, store, test_disk_settings,
-    verify_on_disk,
+    DiskFixture, TestStore, build_verified_record, copy_dir, create_disk_store, delete_keys,
+    fetch_and_check, open_disk_store, recv_with_timeout, shard_key, start_shard_write, store,
+    test_disk_settings, verify_on_disk,
 };
 use std::time::Duration;
 use tenfour_node::disk::{Disk, Faults, FaultyDisk, RealDisk};
-use tenfour_node::store::FIRST_RECORD_OFFSET;
+use tenfour_node::store::{FIRST_RECORD_OFFSET, StoreOutcome};
+use tenfour_types::flow::{Flow, ReserveAccess};
 use tenfour_types::limits::SHARD_BYTES_MAX;
 use tenfour_types::record::record_bytes;
 use tenfour_types::shard_service::ShardError;
@@ -133,6 +134,45 @@ fn full_disk_rejects_writes_before_enospc_and_serves_reads() {
         Ok(())
     );
     assert_eq!(store_when_space_is_free(&disk_store, 5000), Ok(()));
+}
+
+#[test]
+fn full_disk_keeps_a_reserve_for_work_that_frees_space() {
+    let fixture = DiskFixture::new();
+    let segment_bytes = 256 << 10;
+    let disk_store =
+        create_disk_store(fixture.disk.clone(), test_disk_settings(segment_bytes, 32)).unwrap();
+    let mut shard_numbers = 0..;
+    let mut fill_with_access = |access| {
+        let is_stored = |number: &u64| {
+            let (record, _) = build_verified_record(*number, 56 << 10);
+            let (sender, receiver) = std::sync::mpsc::channel();
+            let callback = move |outcome: StoreOutcome<_>| {
+                sender.send(outcome.result.map(drop)).unwrap();
+            };
+            let flow = Flow::with_reserve_access(access);
+            disk_store.store_record_for_flow(flow, record, Box::new(callback));
+            let result = recv_with_timeout(&receiver);
+            assert!(matches!(result, Ok(()) | Err(ShardError::DiskFull)));
+            result.is_ok()
+        };
+        shard_numbers.by_ref().take_while(is_stored).count()
+    };
+    // Each segment holds four shards, or three while no next segment is ready. Two of the 32
+    // segments are spares, and two are the reserve.
+    assert!((111..=112).contains(&fill_with_access(ReserveAccess::None)));
+    let status = disk_store.status();
+    assert_eq!(status.capacity_bytes, status.used_bytes);
+    assert!((4..=5).contains(&fill_with_access(ReserveAccess::Half)));
+    assert!((4..=5).contains(&fill_with_access(ReserveAccess::All)));
+    assert_eq!(fill_with_access(ReserveAccess::None), 0);
+    assert_eq!(fill_with_access(ReserveAccess::Half), 0);
+
+    // Freed space refills the reserve before clients get any.
+    delete_in_one_request(&disk_store, 0..40, 56 << 10);
+    assert_eq!(store_when_space_is_free(&disk_store, 5000), Ok(()));
+    assert!(fill_with_access(ReserveAccess::None) <= 32);
+    assert!(fill_with_access(ReserveAccess::All) >= 8);
 }
 
 #[test]
@@ -450,10 +490,10 @@ fn free_segments_are_returned_to_the_file_system_and_reused() {
     let mut fixture = DiskFixture::new();
     let disk_settings = test_disk_settings(SEGMENT_BYTES, 24);
     let disk_store = create_disk_store(fixture.disk.clone(), disk_settings).unwrap();
+    let capacity_bytes = disk_store.status().capacity_bytes;
     let stored_count = fill_disk(&disk_store);
     let is_kept = |number: &u64| number.is_multiple_of(100);
     let file_bytes_when_full = total_segment_file_bytes(&fixture.disk);
-    let capacity_bytes = disk_store.status().capacity_bytes;
     let deleted_shard_numbers = (0..stored_count).filter(|number| !is_kept(number));
     delete_in_one_request(&disk_store, deleted_shard_numbers, SMALL_SHARD_BYTES);
     let was_space_released = (0..900).any(|_| {

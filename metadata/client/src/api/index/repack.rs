@@ -22,3 +22,25 @@ pub struct RepackPage {
     /// The key of the last row scanned, after which the next page starts; `None` on the last page.
     pub next_cursor: Option<Vec<u8>>,
 }
+
+/// A small object in a stripe that wastes space.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ReclaimCandidate {
+    pub object: RepackCandidate,
+    /// The total length of all extents that keep the stripe from being freed.
+    pub stripe_live_bytes: u32,
+    pub stripe_disk_bytes: u32,
+}
+
+/// Like [`RepackPage`].
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct ReclaimPage {
+    pub candidates: Vec<ReclaimCandidate>,
+    pub next_cursor: Option<Vec<u8>>,
+}
+
+/// Whether it pays to write `written_bytes` in order to free `freed_bytes`. The gain must be a
+/// sixteenth, as for the compaction of a nearly full disk.
+pub fn is_worth_reclaiming(written_bytes: u64, freed_bytes: u64) -> bool {
+    written_bytes * 16 <= freed_bytes * 15
+}

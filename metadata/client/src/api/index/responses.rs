@@ -5,7 +5,7 @@ use super::Part;
 use super::append::{Chunk, UnmergedPage};
 use super::import::{ImportProgress, ImportState};
 use super::lifecycle::LifecycleScanProgress;
-use super::repack::RepackPage;
+use super::repack::{ReclaimPage, RepackPage};
 use super::replication::{BucketBacklog, TaskPage};
 use super::restripe::ShapeCounts;
 use super::usage::BucketUsage;
@@ -85,6 +85,7 @@ pub enum IndexResponse {
         stripes: Vec<StripeId>,
         next_start: u64,
     },
+    Reclaimable(ReclaimPage),
 }
 
 /// A page of results, in stripe order.
