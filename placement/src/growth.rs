@@ -4,8 +4,8 @@
 //! Only the slots of lost disks are reassigned immediately ([`crate::reassign_lost_slots`]). New
 //! disks, draining disks, and changes of weight or rack are handled gradually. [`rebalance`]
 //! computes the final placement, and [`next_moves`] returns the next batch of moves towards it.
-//! Once the repair service has copied the shards of that batch, the caller runs `next_moves` again
-//! on the current map.
+//! [`MovePlanner`] does so within the disks' free space. Once the repair service has copied the
+//! shards of a batch, the caller plans again on the current map.
 //!
 //! Two kinds of change do not use `rebalance`, because their destinations are already known.
 //! [`replace_node`] handles the replacement of a node. [`move_slots_back_to_node`] handles the
@@ -16,23 +16,32 @@
 //! - All moves of one placement group start together, so that during the change the group is never
 //!   spread over fewer failure domains than before or after it.
 //! - A slot does not move again until repair has copied its shards, so that no data is copied
-//!   twice.
+//!   twice. The exception is a slot whose destination is full ([`relief`]).
 //! - Nothing moves to a node that is down.
+
+mod free_space;
+mod relief;
+mod row;
+
+pub use free_space::DiskUsage;
 
 use crate::map::{ClusterMap, DiskState, NodeState, PlacementGroup, Slot};
 use crate::moves::{PlannedMove, moves_between};
 use crate::plan::{rebalance, slot_after_move};
 use crate::redundancy::node_tolerance;
 use crate::spread::{FailureDomains, ShardCounts};
-use std::collections::BTreeMap;
+use free_space::{BlockedHistory, FreeSpace};
+use relief::Relief;
+use row::{RowCounter, moves_within_space};
+use std::collections::{BTreeMap, BTreeSet};
 use tenfour_types::limits::TOTAL_SHARDS;
-use tenfour_types::{DiskId, NodeId};
+use tenfour_types::{DiskId, NodeId, PlacementGroupId, ShardIndex};
 
 /// Lower bound on the default limit of concurrent slot moves.
 const CONCURRENT_MOVES_MIN: usize = 256;
 /// The default limit of concurrent moves is the total number of slots divided by this number.
 const CONCURRENT_MOVES_DIVISOR: usize = 32;
-/// `moves_beyond_limit` returns about `max_concurrent_moves / EXTRA_MOVES_DIVISOR` moves.
+/// While many slots are moving, a batch has about `max_concurrent_moves / EXTRA_MOVES_DIVISOR` moves.
 const EXTRA_MOVES_DIVISOR: usize = 8;
 
 /// The moves still needed to balance the map.
@@ -61,46 +70,99 @@ impl ClusterMap {
 }
 
 /// Returns the next batch of moves, sized so that about `max_concurrent_moves` slots are moving at
-/// once. Placement groups that tolerate the fewest node losses come first.
+/// once. Placement groups that tolerate the fewest node losses come first. Assumes that all disks
+/// have space.
 pub fn next_moves(map: &ClusterMap, max_concurrent_moves: usize) -> PendingMoves {
     select_moves(
         map,
         max_concurrent_moves.saturating_sub(map.moving_slot_count()),
         |_| true,
+        &mut FreeSpace::default(),
     )
 }
 
-/// Returns a few extra moves, to be started although `max_concurrent_moves` slots are already
-/// moving. The extra moves keep rebalancing going while other moves are stuck on full disks or
-/// unreadable stripes.
-///
-/// To bound the total, each disk has a limit on incoming slots: half of `max_concurrent_moves`,
-/// divided by the number of disks. A disk that has reached this limit receives no extra moves.
-pub fn moves_beyond_limit(map: &ClusterMap, max_concurrent_moves: usize) -> PendingMoves {
-    let mut incoming_slot_counts: BTreeMap<DiskId, usize> = BTreeMap::new();
-    let moving_slots = map
-        .groups
-        .iter()
-        .flat_map(|placement_group| &placement_group.slots)
-        .filter(|slot| !slot.sources.is_empty());
-    moving_slots.for_each(|slot| *incoming_slot_counts.entry(slot.disk).or_default() += 1);
-    let max_incoming_slots = max_concurrent_moves / 2 / map.disks.len().max(1);
-    let is_below_incoming_limit = |disk_id| {
-        incoming_slot_counts
-            .get(&disk_id)
-            .is_none_or(|slot_count| *slot_count < max_incoming_slots)
-    };
-    select_moves(
-        map,
-        max_concurrent_moves / EXTRA_MOVES_DIVISOR,
-        is_below_incoming_limit,
-    )
+/// Plans one batch of moves after another, within the disks' space. Its memory only prevents futile
+/// moves, so a new leader may start with a new planner.
+#[derive(Default, Debug)]
+pub struct MovePlanner {
+    history: BlockedHistory,
+    cancelled_slots: BTreeSet<(PlacementGroupId, ShardIndex)>,
+    is_waiting_for_space: bool,
+}
+
+impl MovePlanner {
+    /// Returns the moves to start now. Relieving blocked disks comes before rebalancing.
+    ///
+    /// While more than half of `max_concurrent_moves` is in use, only a few moves start, to disks
+    /// with few incoming slots. They keep rebalancing going while other moves are stuck on
+    /// unreadable stripes. Slots that are stuck on blocked disks do not count at all.
+    pub fn plan(
+        &mut self,
+        map: &ClusterMap,
+        usage: &BTreeMap<DiskId, DiskUsage>,
+        max_concurrent_moves: usize,
+    ) -> Vec<PlannedMove> {
+        self.history.record(usage);
+        self.cancelled_slots.retain(|(group_id, index)| {
+            map.placement_group(*group_id)
+                .is_some_and(|group| !group.slot(*index).sources.is_empty())
+        });
+        let mut space = FreeSpace::new(map, usage, &self.history);
+        let is_blocked = |disk_id| usage.get(&disk_id).is_some_and(|disk| disk.is_blocked);
+        let mut incoming_slot_counts: BTreeMap<DiskId, usize> = BTreeMap::new();
+        for slot in map.groups.iter().flat_map(|group| &group.slots) {
+            if !slot.sources.is_empty() && !is_blocked(slot.disk) {
+                *incoming_slot_counts.entry(slot.disk).or_default() += 1;
+            }
+        }
+        let mut moving_slot_count: usize = incoming_slot_counts.values().sum();
+        let relief = Relief {
+            map,
+            usage,
+            cancelled_slots: &mut self.cancelled_slots,
+            space: &mut space,
+        };
+        let relief_moves = relief.plan(|disk_id| {
+            let is_idle = max_concurrent_moves > 0 && !incoming_slot_counts.contains_key(&disk_id);
+            let may_start = is_idle || moving_slot_count < max_concurrent_moves;
+            if may_start {
+                moving_slot_count += 1;
+                *incoming_slot_counts.entry(disk_id).or_default() += 1;
+            }
+            may_start
+        });
+        if !relief_moves.is_empty() || max_concurrent_moves == 0 {
+            return relief_moves;
+        }
+        let (move_budget, max_incoming_slots) = if moving_slot_count <= max_concurrent_moves / 2 {
+            (max_concurrent_moves - moving_slot_count, usize::MAX)
+        } else {
+            (
+                max_concurrent_moves / EXTRA_MOVES_DIVISOR,
+                max_concurrent_moves / 2 / map.disks.len().max(1),
+            )
+        };
+        let has_few_incoming_slots = |disk_id| {
+            incoming_slot_counts
+                .get(&disk_id)
+                .is_none_or(|slot_count| *slot_count < max_incoming_slots)
+        };
+        let moves = select_moves(map, move_budget, has_few_incoming_slots, &mut space).next;
+        self.is_waiting_for_space = space.has_delayed_a_move;
+        moves
+    }
+
+    /// Whether the last plan left out moves that may start once disks have more space.
+    pub fn is_waiting_for_space(&self) -> bool {
+        self.is_waiting_for_space
+    }
 }
 
 fn select_moves(
     map: &ClusterMap,
     mut move_budget: usize,
     is_allowed_destination: impl Fn(DiskId) -> bool,
+    space: &mut FreeSpace,
 ) -> PendingMoves {
     let moves = moves_between(&map.groups, &rebalance(&map.groups, map));
     let unstarted_count = moves.len();
@@ -141,12 +203,27 @@ fn select_moves(
             .flat_map(|placement_group| {
                 shape.shards().map(|index| placement_group.slot(index).disk)
             });
-        node_tolerance(disks.filter_map(|disk| map.node_of(disk)), shape)
+        node_tolerance(disks.filter_map(|disk| map.spread_domain_of(disk)), shape)
     });
     let mut next_batch = Vec::new();
-    for (_, moves) in ready_groups {
+    let domains = FailureDomains::for_eligible_disks(map);
+    let mut counter = RowCounter::new(&domains);
+    for (group_id, mut moves) in ready_groups {
         if move_budget == 0 {
             break;
+        }
+        let has_data = |slot_move: &&PlannedMove| shape.stores_shard(slot_move.index);
+        let has_space = moves.iter().filter(has_data).all(|slot_move| {
+            let to_same_disk = |other: &&PlannedMove| other.to_disk == slot_move.to_disk;
+            let slot_count = moves.iter().filter(has_data).filter(to_same_disk).count();
+            space.accepts_optional_slots(slot_move.to_disk, slot_count)
+        });
+        if !has_space {
+            space.has_delayed_a_move = true;
+            moves = moves_within_space(map, group_id, &mut counter, space);
+        }
+        for slot_move in moves.iter().filter(has_data) {
+            space.add_incoming_slot(slot_move.to_disk);
         }
         move_budget = move_budget.saturating_sub(moves.len());
         next_batch.extend(moves);
@@ -259,6 +336,11 @@ pub fn move_slots_back_to_node(map: &ClusterMap, node: NodeId) -> Vec<PlacementG
 impl Slot {
     /// Returns this slot after a move to `disk`.
     pub fn moved_to(&self, disk: DiskId, map: &ClusterMap) -> Self {
-        slot_after_move(self, disk, map)
+        let slot = slot_after_move(self, disk, map);
+        tenfour_types::invariant!(
+            !slot.sources.contains(&disk) || disk == self.disk,
+            "{disk} is both the home and a source of a slot"
+        );
+        slot
     }
 }

@@ -82,6 +82,10 @@ impl RemainingMoves {
             (Some(0), _) if self.queued_slot_count > 0 => {
                 "PAUSED: run `tenfour admin rebalance --resume` to continue".to_owned()
             }
+            _ if self.moving_slot_count == 0 => {
+                "time left unknown: moves start when their destinations are up and have space"
+                    .to_owned()
+            }
             (_, None) => "time left unknown".to_owned(),
             (_, Some(seconds)) => format!("about {} left", format_remaining(seconds)),
         };

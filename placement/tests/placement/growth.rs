@@ -1,10 +1,12 @@
 //! Tests that gradual rebalancing handles added nodes, removed nodes and weight changes. The
 //! expected slot counts are computed independently of the placement code.
 
+mod capacity;
+
 use std::collections::{BTreeMap, BTreeSet};
 use tenfour_placement::{
-    ClusterMap, Disk, DiskState, Node, NodeState, default_group_count, moves_between,
-    moves_beyond_limit, next_moves, node_tolerance, plan, reassign_lost_slots,
+    ClusterMap, Disk, DiskState, MovePlanner, Node, NodeState, default_group_count, moves_between,
+    next_moves, node_tolerance, plan, reassign_lost_slots,
 };
 use tenfour_types::{DiskId, Epoch, NodeId, Shape};
 
@@ -237,7 +239,7 @@ fn stuck_slots_do_not_block_other_moves() {
     (14..16).for_each(|node_id| add_node(&mut map, node_id, 0, DiskState::Up));
     assert_eq!(next_moves(&map, max_concurrent).next, []);
     for _ in 0..100 {
-        for slot_move in moves_beyond_limit(&map, max_concurrent).next {
+        for slot_move in MovePlanner::default().plan(&map, &BTreeMap::new(), max_concurrent) {
             assert!(
                 slot_move.to_disk >= DiskId(14),
                 "move to a disk that already has many incoming slots: {slot_move:?}"

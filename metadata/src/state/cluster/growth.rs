@@ -22,7 +22,8 @@ use tenfour_metadata_client::api::cluster::{
 };
 use tenfour_metadata_client::api::index::{Fence, SlotMove};
 use tenfour_placement::{ClusterMap, DiskState, NodeState, replace_node};
-use tenfour_types::{DiskId, Epoch, NodeId};
+use tenfour_types::level::SPACE_RECOVERY_LEVEL;
+use tenfour_types::{DiskId, Epoch, NodeId, invariant};
 
 /// Admits the nodes in a single change of the map, which makes their disks eligible for slots. If
 /// one of the nodes is draining, its drain is cancelled.
@@ -232,7 +233,8 @@ fn ids_with_tag(table: &dyn Table, tag: u8) -> Result<Vec<u32>, TableError> {
 }
 
 /// Applies one batch of slot moves, which the balancer planned on the map of `planned_epoch`.
-/// Rejected if the map has changed since.
+/// Rejected if the map has changed since. From [`SPACE_RECOVERY_LEVEL`] on, a move may redirect a
+/// slot that is still moving.
 pub(super) fn move_slots(
     txn: &mut ClusterTxn<'_>,
     planned_epoch: Epoch,
@@ -242,6 +244,7 @@ pub(super) fn move_slots(
     if old_map.epoch != planned_epoch {
         return Ok(Err(ClusterRejection::StaleMap));
     }
+    let may_redirect = txn.cluster_feature_level >= SPACE_RECOVERY_LEVEL;
     let mut map = old_map.clone();
     for slot_move in moves {
         let is_destination_up = old_map
@@ -253,9 +256,20 @@ pub(super) fn move_slots(
             .get_mut(slot_move.placement_group.0 as usize)
             .and_then(|placement_group| placement_group.slots.get_mut(slot_move.shard_index.get()));
         if let Some(slot) = slot.filter(|slot| {
-            is_destination_up && slot.disk == slot_move.source_disk && slot.sources.is_empty()
+            is_destination_up
+                && slot.disk == slot_move.source_disk
+                && (may_redirect || slot.sources.is_empty())
         }) {
-            *slot = slot.moved_to(slot_move.destination_disk, &old_map);
+            let moved_slot = slot.moved_to(slot_move.destination_disk, &old_map);
+            invariant!(
+                slot.sources.iter().chain([&slot.disk]).all(|disk| {
+                    *disk == moved_slot.disk
+                        || moved_slot.sources.contains(disk)
+                        || !old_map.disks.contains_key(disk)
+                }),
+                "{slot:?} became {moved_slot:?}, which omits a disk that may hold its shards"
+            );
+            *slot = moved_slot;
         }
     }
     publish_map(txn, &old_map, map)

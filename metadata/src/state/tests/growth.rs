@@ -10,7 +10,8 @@ use std::sync::Arc;
 use tenfour_metadata_client::api::cluster::{ClusterCommand, ClusterRejection, ClusterSuccess};
 use tenfour_metadata_client::api::index::{IndexRejection, SlotMove};
 use tenfour_placement::{ClusterMap, DiskState, NodeState, moves_between, next_moves};
-use tenfour_types::{DiskId, NodeId, ShardIndex};
+use tenfour_types::level::SPACE_RECOVERY_LEVEL;
+use tenfour_types::{DiskId, Level, NodeId, ShardIndex};
 
 fn cluster_with_fourteen_nodes() -> GroupZero {
     let mut group_0 = GroupZero::new();
@@ -178,14 +179,47 @@ fn stale_or_invalid_slot_move_has_no_effect() {
         ),
         (DiskId(15), &[source_disk][..])
     );
-    group_0
-        .run(move_command(map_after.epoch, DiskId(15), source_disk.0))
-        .unwrap();
-    assert_eq!(
-        load_map(&group_0).groups,
-        map_after.groups,
-        "a slot should not move again until its previous move is complete"
-    );
+}
+
+#[test]
+fn moving_slot_is_redirected_only_from_the_space_recovery_level() {
+    for level in [Level(SPACE_RECOVERY_LEVEL.0 - 1), SPACE_RECOVERY_LEVEL] {
+        let mut group_0 = GroupZero::at_feature_level(level);
+        for node_id in 1..=16 {
+            group_0.register_node(node_id, &[node_id]).unwrap();
+        }
+        group_0
+            .run(ClusterCommand::BuildPlacementGroups { count: Some(64) })
+            .unwrap();
+        let group = load_map(&group_0).groups[0].clone();
+        let first_disk = group.slots[0].disk;
+        let mut unused_disks = (1..=16)
+            .map(DiskId)
+            .filter(|id| group.slots.iter().all(|slot| slot.disk != *id));
+        let second_disk = unused_disks.next().unwrap();
+        let third_disk = unused_disks.next().unwrap();
+        for (source_disk, destination_disk) in
+            [(first_disk, second_disk), (second_disk, third_disk)]
+        {
+            let command = ClusterCommand::MoveSlots {
+                epoch: load_map(&group_0).epoch,
+                moves: vec![SlotMove {
+                    placement_group: PlacementGroupId(0),
+                    shard_index: ShardIndex::new(0).unwrap(),
+                    source_disk,
+                    destination_disk,
+                }],
+            };
+            group_0.run(command).unwrap();
+        }
+        let slot = load_map(&group_0).groups[0].slots[0].clone();
+        let expected = if level < SPACE_RECOVERY_LEVEL {
+            (second_disk, vec![first_disk])
+        } else {
+            (third_disk, vec![second_disk, first_disk])
+        };
+        assert_eq!((slot.disk, slot.sources), expected);
+    }
 }
 
 #[test]
