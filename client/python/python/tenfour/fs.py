@@ -187,6 +187,9 @@ class TenfourFileSystem(AbstractFileSystem):  # type: ignore[misc, unused-ignore
             entries = self._scan(location, maxdepth, prefix)
         else:
             entries = self._scan_tree(location, maxdepth)
+            # As in fsspec, a file of the directory's name is the result if there is no other.
+            if maxdepth and not withdirs and {entry["type"] for entry in entries} == {"directory"} and (details := self._find_file(location)):
+                entries = [details]
         return _by_name(_visible(entries, withdirs), detail)
 
     def du(self, path: str, total: bool = True, maxdepth: int | None = None, withdirs: bool = False, **options: Any) -> Any:
