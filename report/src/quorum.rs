@@ -55,7 +55,10 @@ pub async fn unless_outage<T>(
     let outage = async {
         loop {
             tokio::time::sleep(DIAGNOSIS_DELAY.scaled()).await;
-            if let Some(outage) = Outage::detect(metadata).await {
+            // On an overloaded machine, running replicas can miss one status request.
+            if Outage::detect(metadata).await.is_some()
+                && let Some(outage) = Outage::detect(metadata).await
+            {
                 return outage;
             }
         }
