@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 use tenfour_metadata_client::api::cluster::{ClusterReply, HostIdentity};
 use tenfour_placement::{ClusterMap, NodeState, SharedHosts};
 use tenfour_types::NodeId;
+use tenfour_types::level::HOSTS_LEVEL;
 
 /// Empty below feature level 6.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -150,6 +151,9 @@ pub(super) fn update_map(
     old_map: &ClusterMap,
     map: &mut ClusterMap,
 ) -> Result<(), TableError> {
+    if txn.cluster_feature_level < HOSTS_LEVEL {
+        return Ok(());
+    }
     let old_registry = HostRegistry::load(txn.table)?;
     let mut registry = old_registry.clone();
     registry

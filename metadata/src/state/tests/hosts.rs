@@ -5,7 +5,7 @@ use crate::state::{HostRegistry, cluster_map};
 use std::sync::Arc;
 use tenfour_metadata_client::api::cluster::{ClusterCommand, HostIdentity};
 use tenfour_placement::{ClusterMap, NodeState};
-use tenfour_types::NodeId;
+use tenfour_types::{Level, NodeId};
 
 /// All machines have the same host name.
 fn detected(boot_id: &str) -> HostIdentity {
@@ -161,4 +161,19 @@ fn draining_the_third_host_returns_to_spreading_over_nodes() {
         .run(ClusterCommand::DrainNode { node: NodeId(3) })
         .unwrap();
     assert!(!map(&group_0).hosts.are_failure_domains && map(&group_0).has_spread_rule());
+}
+
+#[test]
+fn nothing_about_hosts_is_stored_below_level_6() {
+    let mut group_0 = GroupZero::at_feature_level(Level(5));
+    for node_id in 1..=3 {
+        group_0.register_node(node_id, &[node_id]).unwrap();
+        let node = NodeId(node_id);
+        let state = NodeState::Out;
+        group_0
+            .run(ClusterCommand::SetNodeState { node, state })
+            .unwrap();
+    }
+    let registry = HostRegistry::load(&group_0.table).unwrap();
+    assert_eq!(registry, HostRegistry::default());
 }
