@@ -64,6 +64,7 @@ impl<F> SpaceState<F> {
             .values_mut()
             .for_each(|segment| *segment = Segment::new(segment.header));
         self.live_records_and_bytes = (0, 0);
+        self.segments_by_live_bytes = self.segments.keys().map(|number| (0, *number)).collect();
         self.dead_segments = self.segments.keys().copied().collect();
         self.dirty_segments = self.segments.keys().copied().collect();
         (self.pending_checkpoint, self.is_checkpoint_blocked) = (None, false);
@@ -133,6 +134,10 @@ mod tests {
         assert_eq!(
             (state.live_records_and_bytes, state.recyclable_segments()),
             ((0, 0), vec![5])
+        );
+        assert_eq!(
+            state.segments_by_live_bytes,
+            (0..6).map(|number| (0, number)).collect()
         );
         let (gap, unindexed_headers) = state.unindexed_segments().unwrap();
         assert_eq!(
