@@ -787,6 +787,7 @@ mod tests {
                 waiting: 300,
                 ..DiskMetrics::default()
             }],
+            ..Heartbeat::default()
         };
         let replicas: BTreeMap<u64, Replica> = [(
             1,

@@ -13,6 +13,8 @@
 //! - `repair` rebuilds shards ([`Node::start_repair`]).
 //! - `collect` removes garbage ([`Node::start_gc`]).
 //! - `backups` removes old metadata backups ([`Node::start_housekeeping`]).
+//! - `disk_check` finds the shards that a disk lost while it was closed
+//!   ([`Node::start_disk_checks`]).
 //! - `scrub` periodically verifies all shards ([`Node::start_scrub`]).
 //!
 //! `offline_recovery` reads disks without the metadata service.
@@ -25,10 +27,12 @@ mod backups;
 mod collect;
 pub mod config;
 pub mod disk;
+mod disk_check;
 mod disk_state;
 mod disks;
 mod links;
 mod missing;
+mod missing_shards;
 pub mod offline_recovery;
 mod peer;
 mod repair;
@@ -40,6 +44,7 @@ mod topology;
 
 pub use collect::GarbageCollector;
 pub use config::{DiskConfig, GcConfig, NodeConfig, RepairConfig, ScrubConfig};
+pub use disk_check::DiskChecks;
 pub use missing::wait_for_any_disk;
 pub use repair::RepairTask;
 pub use scrub::NodeScrubbers;
@@ -55,6 +60,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use store::{DiskStore, OpenError, PoisonCallback};
+use tenfour_metadata_client::api::claims::NodeClaim;
 use tenfour_metadata_client::api::cluster::OfflineDisk;
 use tenfour_metadata_client::jobs::{BackgroundTask, JobKind};
 use tenfour_metadata_client::{Metadata, MetadataError};
@@ -277,6 +283,13 @@ impl Node {
             spawn(|state, _, metadata| Box::pin(topology::update_files_forever(state, metadata))),
             spawn(|_, config, metadata| Box::pin(links::probe_when_supported(config, metadata))),
         ]
+    }
+
+    /// Checks each disk that is not exactly as `previous_claim` recorded it, until the returned
+    /// handle is dropped. [`Node::start_repair`] rebuilds the missing shards.
+    pub fn start_disk_checks(&self, metadata: &Metadata, previous_claim: NodeClaim) -> DiskChecks {
+        let open_disks = self.state.watch_open_disks();
+        DiskChecks::start(&self.config, open_disks, metadata, previous_claim)
     }
 
     /// Periodically verifies all shards, until the returned handle is dropped.

@@ -50,6 +50,16 @@ pub(crate) enum FetchError {
     MemoryTimeout,
 }
 
+impl FetchError {
+    /// Whether the shard itself is missing or wrong, so that a retry cannot succeed.
+    pub(crate) fn is_shard_lost(&self) -> bool {
+        matches!(
+            self,
+            Self::WrongShard | Self::Rejected(ShardError::NotFound | ShardError::Damaged)
+        )
+    }
+}
+
 /// Why a connection to another node failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PeerError {

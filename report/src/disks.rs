@@ -1,6 +1,8 @@
 //! Reports disks that are out of service, with each disk's directory and the reason.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
+use tenfour_metadata_client::api::claims::UnverifiedDisk;
 use tenfour_metadata_client::api::cluster::{ClusterStatus, OfflineDisk};
 use tenfour_placement::{DiskState, NodeState};
 use tenfour_types::shard_service::DiskStatus;
@@ -20,6 +22,7 @@ pub fn reconcile_disk_health(mut status: ClusterStatus) -> ClusterStatus {
         disks: disks_by_node,
         offline_disks,
         disk_metrics: metrics_by_node,
+        claims,
         ..
     } = &mut status;
     // A node normally reports all of its disks or none. However, it omits a replacement disk whose
@@ -63,6 +66,12 @@ pub fn reconcile_disk_health(mut status: ClusterStatus) -> ClusterStatus {
                 .find(|metrics| metrics.disk == disk.disk);
             let current_operation_duration =
                 Duration::from_millis(disk_metrics.map_or(0, |disk_metrics| disk_metrics.busy_ms));
+            let incomplete_disk = claims
+                .unverified_disks
+                .get(node_id)
+                .into_iter()
+                .flatten()
+                .find(|unverified| unverified.disk == disk.disk && unverified.is_incomplete);
             let reason = match () {
                 () if !disk.healthy => continue,
                 () if map.is_lost(disk.disk) => {
@@ -78,7 +87,13 @@ pub fn reconcile_disk_health(mut status: ClusterStatus) -> ClusterStatus {
                         current_operation_duration.as_secs()
                     )
                 }
-                () => continue,
+                () => {
+                    if let Some(incomplete_disk) = incomplete_disk {
+                        disk.healthy = false;
+                        offline_reports.push(describe_refill(incomplete_disk));
+                    }
+                    continue;
+                }
             };
             disk.healthy = false;
             offline_reports.push(OfflineDisk {
@@ -89,6 +104,58 @@ pub fn reconcile_disk_health(mut status: ClusterStatus) -> ClusterStatus {
         }
     }
     status
+}
+
+fn describe_refill(disk: &UnverifiedDisk) -> OfflineDisk {
+    OfflineDisk {
+        disk: disk.disk,
+        dir: disk.dir.clone(),
+        is_opening: true,
+        reason: format!(
+            "it went back in time or lost writes, and is being refilled; {} missing shards found \
+             and not yet rebuilt",
+            disk.missing_shard_count
+        ),
+    }
+}
+
+/// Returns the disks that are being checked, and are not known to have lost shards. Those that are
+/// count as out of service instead.
+pub fn unverified_disks(status: &ClusterStatus) -> impl Iterator<Item = (NodeId, DiskId)> {
+    let disks_by_node = status.claims.unverified_disks.iter();
+    disks_by_node
+        .flat_map(|(node_id, disks)| disks.iter().map(|disk| (*node_id, disk)))
+        .filter(|(_, disk)| !disk.is_incomplete && status.map.is_usable(disk.disk))
+        .map(|(node_id, disk)| (node_id, disk.disk))
+}
+
+/// Returns one line for each node with [`unverified_disks`].
+pub fn describe_unverified_disks(status: &ClusterStatus) -> Vec<String> {
+    let mut disks_by_node: BTreeMap<NodeId, Vec<String>> = BTreeMap::new();
+    for (node_id, disk_id) in unverified_disks(status) {
+        let disks = disks_by_node.entry(node_id).or_default();
+        disks.push(disk_id.to_string());
+    }
+    let describe_node = |(node_id, disks): (NodeId, Vec<String>)| {
+        format!(
+            "node {node_id} has no record of a clean stop, so it is checking {} for lost shards; \
+             until then the cluster may tolerate fewer failures than reported",
+            disks.join(", ")
+        )
+    };
+    disks_by_node.into_iter().map(describe_node).collect()
+}
+
+/// Returns one line for each process that was rejected as a copy of a node.
+pub fn describe_cloned_nodes(status: &ClusterStatus) -> Vec<String> {
+    let describe_copy = |(node_id, address): &(NodeId, String)| {
+        format!(
+            "a second copy of node {node_id} runs at {address}, and was rejected: stop it, or stop \
+             the other copy and restart this one"
+        )
+    };
+    let copies = status.claims.rejected_copies.iter();
+    copies.map(describe_copy).collect()
 }
 
 /// Returns one line for each disk that is out of service. Skips the disks of nodes that are marked

@@ -181,7 +181,7 @@ pub const HOSTS_LEVEL: Level = Level(6);
 /// that frees space may use the space that disks reserve for it.
 pub const SPACE_RECOVERY_LEVEL: Level = Level(6);
 
-/// From this level on, metadata backups are repaired and moved, and keep the data of merged logs.
+/// From this level on, metadata backups are repaired and moved.
 pub const DURABLE_BACKUPS_LEVEL: Level = Level(6);
 
 /// The number of variants of a serialized enum at each released feature level, starting with

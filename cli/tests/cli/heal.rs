@@ -2,6 +2,7 @@
 //! its data is corrupted.
 
 mod health;
+mod rollback;
 
 use crate::common::{
     ChildGuard, TestCluster, TestDirectory, block_on, first_free_port,

@@ -4,6 +4,7 @@
 //! A node that is marked out has been taken out of the cluster, and its shards are rebuilt on other
 //! nodes.
 
+use super::claim::{ClaimHolder, report_rejection_forever};
 use super::disks::{ConfiguredDisk, resolve_configured_disks};
 use super::duplicate_id::reject_duplicate_id;
 use super::readiness::{NotReadyReason, Readiness};
@@ -29,8 +30,8 @@ use tenfour_metadata_client::api::cluster::{Heartbeat, OfflineDisk};
 use tenfour_metadata_client::api::links::Reporter;
 use tenfour_metadata_client::{ConfigScope, Metadata};
 use tenfour_node::{
-    DiskConfig, GarbageCollector, GcConfig, Node, NodeConfig, NodeScrubbers, RepairConfig,
-    RepairTask, ScrubConfig, StartError, wait_for_any_disk,
+    DiskChecks, DiskConfig, GarbageCollector, GcConfig, Node, NodeConfig, NodeScrubbers,
+    RepairConfig, RepairTask, ScrubConfig, StartError, wait_for_any_disk,
 };
 use tenfour_placement::{ClusterMap, NodeState};
 use tenfour_rdma::{Fabric, ListenEndpoint, Provider};
@@ -48,6 +49,8 @@ const OUT_STATE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// If a node is still opening its disks after this long, it starts sending heartbeats. A
 /// crash-looping node never runs this long, so it is still marked down.
 const OPENING_HEARTBEAT_DELAY: Duration = Duration::from_secs(60);
+/// How long a node waits for the checks of its disks before it registers.
+const DISK_CHECK_WAIT: Duration = Duration::from_millis(1500);
 
 /// Returns the number of file descriptors that a node needs for its disks, and for the clients that
 /// read from it directly.
@@ -120,6 +123,7 @@ async fn run_node(
         node_file.cluster.id.clone(),
         metadata.watch_replicas(),
     ));
+    let mut was_replaced = false;
     loop {
         let map = tokio::select! {
             shutdown_result = shutdown.as_mut() => return shutdown_result,
@@ -133,12 +137,43 @@ async fn run_node(
             return Err(NodeRemovedError(node_id).into());
         }
         if !is_out(&map, node_id) {
-            match serve_until_stopped(&node_file, &metadata, &map, readiness, shutdown.as_mut())
-                .await?
-            {
-                StopReason::Shutdown => return Ok(()),
-                StopReason::MarkedOut | StopReason::NoDiskAvailable => continue,
+            // A copied configuration file has a more specific message than a clone.
+            reject_duplicate_id(&node_file, &map, &listen_endpoints(&node_file)?).await?;
+            let claim = tokio::select! {
+                shutdown_result = shutdown.as_mut() => return shutdown_result,
+                claim = ClaimHolder::wait_until_free(&metadata, &node_file, was_replaced) => claim?,
+            };
+            let Some(claim) = claim else {
+                // Exiting would make the supervisor retry, and take over when the holder reboots.
+                tracing::error!("{}", NotReadyReason::RejectedCopy(node_id.0));
+                readiness.set(Err(NotReadyReason::RejectedCopy(node_id.0)));
+                announce_ready();
+                tokio::select! {
+                    shutdown_result = shutdown.as_mut() => return shutdown_result,
+                    never = report_rejection_forever(&metadata, node_id) => match never {},
+                }
+            };
+            let map = metadata.map();
+            let stop_reason = serve_until_stopped(
+                &node_file,
+                &metadata,
+                &map,
+                &claim,
+                readiness,
+                shutdown.as_mut(),
+            )
+            .await?;
+            was_replaced = stop_reason == StopReason::Replaced;
+            if was_replaced {
+                tracing::error!(
+                    "stopped serving: the cluster has a newer claim on this node. Either another \
+                     copy of it has started, or this machine was reverted to a snapshot"
+                );
             }
+            if stop_reason == StopReason::Shutdown {
+                return Ok(());
+            }
+            continue;
         }
         tracing::error!("{}", NotReadyReason::MarkedOut(node_id.0));
         readiness.set(Err(NotReadyReason::MarkedOut(node_id.0)));
@@ -151,9 +186,12 @@ async fn run_node(
 }
 
 /// The reason that a node stopped serving, other than an error.
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum StopReason {
     Shutdown,
     MarkedOut,
+    /// This process has lost its claim on the node.
+    Replaced,
     /// None of the node's disks is available. The caller must start the node again. If the disks
     /// are still missing then, `open_disks_and_register` waits for one to appear.
     NoDiskAvailable,
@@ -164,16 +202,18 @@ async fn serve_until_stopped(
     node_file: &NodeFile,
     metadata: &Metadata,
     map: &Arc<ClusterMap>,
+    claim: &ClaimHolder<'_>,
     readiness: &Readiness,
     mut shutdown: Pin<&mut impl Future<Output = Result<()>>>,
 ) -> Result<StopReason> {
     readiness.set(Err(NotReadyReason::OpeningDisks));
     let started_node = tokio::select! {
         shutdown_result = shutdown.as_mut() => return shutdown_result.map(|()| StopReason::Shutdown),
-        result = open_disks_and_register(node_file, metadata, map) => result?,
+        result = open_disks_and_register(node_file, metadata, map, claim) => result?,
     };
-    let Some(mut running_node) = started_node else {
-        return Ok(StopReason::NoDiskAvailable);
+    let (mut running_node, disk_checks) = match started_node {
+        Ok(started_node) => started_node,
+        Err(stop_reason) => return Ok(stop_reason),
     };
     let node = &running_node.node;
     let job_report_task = metadata.start_job_reports(Reporter::Node(NodeId(node_file.id)));
@@ -181,16 +221,19 @@ async fn serve_until_stopped(
         repair: node.start_repair(metadata.clone()),
         garbage_collector: node.start_gc(metadata.clone()),
         scrub: node.start_scrub(metadata),
+        disk_checks: &disk_checks,
     };
     let housekeeping_tasks = node.start_housekeeping(metadata);
     announce_ready();
     let stop_result = tokio::select! {
         shutdown_result = shutdown => shutdown_result.map(|()| StopReason::Shutdown),
-        result = heartbeat_loop(metadata, node_file, &mut running_node, &tasks, readiness) => result,
+        result = heartbeat_loop(metadata, node_file, &mut running_node, &tasks, claim, readiness) => result,
+        () = claim.renew_until_replaced(&disk_checks) => Ok(StopReason::Replaced),
     };
     readiness.set(Err(NotReadyReason::Stopping));
     drop((tasks, housekeeping_tasks, job_report_task));
     running_node.node.shutdown().await;
+    claim.release(&disk_checks).await;
     stop_result
 }
 
@@ -202,15 +245,15 @@ struct RunningNode<'a> {
     missing_disk_timeout: Duration,
 }
 
-/// Opens the disks and registers the node. If no disk is present, waits until one appears or the
-/// node is marked out, and then returns `None`.
+/// Opens the disks, and claims and registers the node. If no disk is present, waits until one
+/// appears or the node is marked out, and then returns `StopReason::NoDiskAvailable`.
 async fn open_disks_and_register<'a>(
     node_file: &'a NodeFile,
     metadata: &Metadata,
     map: &Arc<ClusterMap>,
-) -> Result<Option<RunningNode<'a>>> {
+    claim: &ClaimHolder<'_>,
+) -> Result<Result<(RunningNode<'a>, DiskChecks), StopReason>> {
     let fabric_endpoints = listen_endpoints(node_file)?;
-    reject_duplicate_id(node_file, map, &fabric_endpoints).await?;
     let configured_disks = resolve_configured_disks(node_file, map, metadata).await?;
     let config = NodeConfig {
         fabric: fabric_endpoints,
@@ -250,31 +293,46 @@ async fn open_disks_and_register<'a>(
     };
     let open_and_register = async {
         let node = match Node::start(config).await {
-            Err(error) if should_wait_for_disks(&error, node_file) => return Ok(None),
+            Err(error) if should_wait_for_disks(&error, node_file) => {
+                return Ok(Err(StopReason::NoDiskAvailable));
+            }
             node => node.context("failed to start the node")?,
         };
         reject_reinitialized_metadata(
             retry_until_response(|| node.find_disk_unknown_to_metadata(metadata)).await?,
         )?;
+        let disk_checks = node.start_disk_checks(metadata, claim.stored_claim());
+        if !claim.acquire(&disk_checks).await? {
+            node.shutdown().await;
+            return Ok(Err(StopReason::Replaced));
+        }
+        disk_checks
+            .wait_until_settled(DISK_CHECK_WAIT.scaled())
+            .await;
         let mut registration = NodeRegistration::default();
         registration
             .register_if_needed(metadata, node_file, &configured_disks, &node)
             .await?;
-        anyhow::Ok(Some((node, registration)))
+        anyhow::Ok(Ok((node, registration, disk_checks)))
     };
-    if let Some((node, registration)) = heartbeat_while_running(
+    match heartbeat_while_running(
         OPENING_HEARTBEAT_DELAY.scaled(),
         send_heartbeat,
         open_and_register,
     )
     .await?
     {
-        return Ok(Some(RunningNode {
-            node,
-            disks: configured_disks,
-            registration,
-            missing_disk_timeout,
-        }));
+        Ok((node, registration, disk_checks)) => {
+            let running_node = RunningNode {
+                node,
+                disks: configured_disks,
+                registration,
+                missing_disk_timeout,
+            };
+            return Ok(Ok((running_node, disk_checks)));
+        }
+        Err(StopReason::NoDiskAvailable) => {}
+        Err(stop_reason) => return Ok(Err(stop_reason)),
     }
     tracing::error!(
         "none of the node's disks was found; waiting for them to be mounted. If the configuration \
@@ -284,7 +342,7 @@ async fn open_disks_and_register<'a>(
         () = wait_for_any_disk(&disk_configs) => tracing::info!("one of the node's configured disks is now available; starting the node"),
         () = wait_for_out_state(metadata, node_id, true) => {}
     }
-    Ok(None)
+    Ok(Err(StopReason::NoDiskAvailable))
 }
 
 /// Whether the node should wait for its disks to be mounted. That is the case if `error` says that
@@ -316,10 +374,11 @@ async fn heartbeat_while_running<T, B: Future>(
 }
 
 /// The node's background tasks, which run until this value is dropped.
-struct BackgroundTasks {
+struct BackgroundTasks<'a> {
     repair: RepairTask,
     garbage_collector: GarbageCollector,
     scrub: NodeScrubbers,
+    disk_checks: &'a DiskChecks,
 }
 
 /// Checks that the node has opened its disks, and that repair has caught up. While the node was
@@ -327,10 +386,15 @@ struct BackgroundTasks {
 /// fetched those shards back.
 fn check_caught_up(
     node: &Node,
-    repair: &RepairTask,
+    tasks: &BackgroundTasks<'_>,
     map: &ClusterMap,
     node_id: NodeId,
 ) -> Result<(), NotReadyReason> {
+    let repair = &tasks.repair;
+    let mut unverified_disks = tasks.disk_checks.unverified_disks().into_iter();
+    if let Some(disk) = unverified_disks.find(|disk| disk.is_incomplete) {
+        return Err(NotReadyReason::DiskIncomplete(disk.dir));
+    }
     if let Some(disk) = node
         .offline_disks()
         .into_iter()
@@ -511,7 +575,8 @@ async fn heartbeat_loop(
         registration,
         missing_disk_timeout,
     }: &mut RunningNode<'_>,
-    tasks: &BackgroundTasks,
+    tasks: &BackgroundTasks<'_>,
+    claim: &ClaimHolder<'_>,
     readiness: &Readiness,
 ) -> Result<StopReason> {
     let node_id = NodeId(node_file.id);
@@ -580,7 +645,7 @@ async fn heartbeat_loop(
         // Once ready, a node stays ready even if repair runs again later. Otherwise those repairs
         // would hold up a rolling restart.
         if !readiness.is_ready() && registration.is_included_in(&map) {
-            readiness.set(check_caught_up(node, &tasks.repair, &map, node_id));
+            readiness.set(check_caught_up(node, tasks, &map, node_id));
         }
         let repair_progress = tasks.repair.progress();
         let gc_progress = tasks.garbage_collector.progress();
@@ -605,6 +670,9 @@ async fn heartbeat_loop(
                 .collect(),
             clock_ms: now_ms(),
             disk_metrics: node.metrics(),
+            claim_serial: claim.serial(),
+            is_rejected_copy: false,
+            unverified_disks: tasks.disk_checks.unverified_disks(),
         };
         match metadata.send_heartbeat(heartbeat).await {
             Err(error) => {
@@ -615,6 +683,10 @@ async fn heartbeat_loop(
                 }
             }
             Ok(response) => {
+                claim.on_heartbeat_response(response.is_claim_stale);
+                if response.had_rival {
+                    tasks.disk_checks.request_check();
+                }
                 tasks.scrub.request_cycle(response.latest_scrub_request);
                 if response.epoch > metadata.map().epoch {
                     // This node has not received the new map yet. If the refresh fails, the next

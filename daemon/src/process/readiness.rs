@@ -30,6 +30,15 @@ pub(super) enum NotReadyReason {
          idle: run `tenfour admin node return {0}` to return it to service, or stop it"
     )]
     MarkedOut(u32),
+    #[error(
+        "another process is serving node {0}, so this one is idle: one of the two machines is a \
+         clone, or has a copy of the other's configuration. To make a clone a node of its own, give \
+         it a new `id` and empty disks. To serve from here instead, stop the other process, and \
+         restart this one"
+    )]
+    RejectedCopy(u32),
+    #[error("disk {0} has lost shards, and is being refilled")]
+    DiskIncomplete(String),
     #[error("disk {path} is not open yet: {reason}")]
     DiskOpening { path: String, reason: String },
     #[error("repair is running, {shards_left} shards left")]

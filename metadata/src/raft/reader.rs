@@ -270,6 +270,7 @@ impl ReadExecutor {
     }
 }
 
+#[allow(clippy::large_enum_variant)] // Short-lived, and never stored.
 enum ReadResponse {
     Index(VersionedIndexResponse),
     Cluster(ClusterResponse),

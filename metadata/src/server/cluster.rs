@@ -5,10 +5,14 @@
 //! caller first confirms leadership with Raft's read index protocol. All other reads return what
 //! this replica has applied so far, which may be stale.
 
+mod activity;
+mod claims;
 mod endpoints;
 mod jobs;
 mod links;
 
+pub(super) use activity::ActivityMonitor;
+pub(super) use claims::HeartbeatSender;
 pub(super) use jobs::maintenance_seconds_left;
 pub(super) use links::LinkMonitor;
 
@@ -18,21 +22,24 @@ use crate::server::history::DeltaHistory;
 use crate::server::levels::FeatureLevels;
 use crate::server::repair_rate::RepairRate;
 use crate::state::{
-    ClusterOverview, cluster_config, cluster_config_from_base, cluster_map, cluster_overview,
-    config_page, config_updates, key_slots_batch, last_backup_before_restore, load_backup_catalog,
-    load_backup_series, load_job_settings, load_locations, load_rebalance_rate, load_split_status,
-    removed_ids, was_any_id_removed,
+    ClusterOverview, HostRegistry, cluster_config, cluster_config_from_base, cluster_map,
+    cluster_overview, config_page, config_updates, key_slots_batch, last_backup_before_restore,
+    load_backup_catalog, load_backup_series, load_claim_serials, load_job_settings, load_locations,
+    load_node_claim, load_rebalance_rate, load_split_status, removed_ids, was_any_id_removed,
 };
 use crate::table::{Table, TableError};
+use claims::ClaimMonitor;
 use endpoints::EndpointDirectory;
 use jobs::JobMonitor;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tenfour_metadata_client::api::claims::ClaimStatus;
 use tenfour_metadata_client::api::cluster::{
-    ClusterStatus, GcProgress, GroupLocations, OfflineDisk, RebalanceRate, RebalanceStatus,
-    RepairProgress, ScrubProgress, SplitStatus,
+    ClusterStatus, GcProgress, GroupLocations, Heartbeat, HostReports, OfflineDisk, RebalanceRate,
+    RebalanceStatus, RepairProgress, ScrubProgress, SplitStatus,
 };
 use tenfour_metadata_client::api::handles::HandleUsage;
 use tenfour_metadata_client::api::jobs::JobSettings;
@@ -59,6 +66,7 @@ pub(super) struct ClusterView {
     pub(super) splits: SplitStatus,
     /// The replicas that host each metadata group; `None` if every replica hosts all groups.
     pub(super) group_locations: Option<GroupLocations>,
+    claim_serials: BTreeMap<NodeId, u64>,
 }
 
 /// The version numbers and counters in group 0's state that
@@ -128,7 +136,10 @@ pub(super) struct ClusterGroupState {
     handle_reports: Mutex<BTreeMap<String, (Instant, HandleUsage)>>,
     /// Maintained only on the leader. Lock order: `node_heartbeats` before `link_monitor`.
     pub(super) link_monitor: Mutex<LinkMonitor>,
+    /// Maintained only on the leader. Lock order: after `link_monitor`.
+    pub(super) activity_monitor: Mutex<ActivityMonitor>,
     job_monitor: Mutex<JobMonitor>,
+    claim_monitor: Mutex<ClaimMonitor>,
     endpoint_directory: Mutex<EndpointDirectory>,
     replica_id: u64,
     reachability: Arc<Reachability>,
@@ -168,7 +179,9 @@ impl ClusterGroupState {
             lease_heartbeats,
             handle_reports: Mutex::default(),
             link_monitor: Mutex::default(),
+            activity_monitor: Mutex::default(),
             job_monitor: Mutex::default(),
+            claim_monitor: Mutex::default(),
             endpoint_directory: Mutex::default(),
             replica_id,
             reachability,
@@ -256,9 +269,23 @@ impl ClusterGroupState {
             ClusterQuery::WasRemoved { node } => {
                 ClusterResponse::WasRemoved(was_any_id_removed(table, node, &[])?)
             }
+            ClusterQuery::IsHostRecorded { node, host } => {
+                ClusterResponse::IsHostRecorded(HostRegistry::load(table)?.is_recorded(node, &host))
+            }
             ClusterQuery::RemovedIds => {
                 let (nodes, disks) = removed_ids(table)?;
                 ClusterResponse::RemovedIds { nodes, disks }
+            }
+            ClusterQuery::NodeClaim { node } => {
+                let last_heartbeat_at = self
+                    .node_heartbeats
+                    .lock()
+                    .get(&node)
+                    .map(|heartbeat| heartbeat.received_at);
+                ClusterResponse::NodeClaim(ClaimStatus {
+                    claim: load_node_claim(table, node)?,
+                    holder_silence_ms: last_heartbeat_at.map(|at| at.elapsed().as_millis() as u64),
+                })
             }
             ClusterQuery::Splits => ClusterResponse::Splits(view.splits.clone()),
             ClusterQuery::Locations => ClusterResponse::Locations(view.group_locations.clone()),
@@ -368,10 +395,25 @@ impl ClusterGroupState {
                         .link_monitor
                         .lock()
                         .status(self.replica_id, &self.reachability),
+                    claims: self.claim_monitor.lock().report(Instant::now()),
                     jobs: self.job_monitor.lock().status(&view.job_settings),
+                    hosts: HostReports {
+                        nodes: HostRegistry::load(table)?.into_reports(),
+                        replicas: self.reachability.hosts(),
+                    },
+                    activity: self.activity_monitor.lock().status(Instant::now()),
                 })
             }
         })
+    }
+
+    /// Decides whether a heartbeat comes from the holder of its node's claim.
+    pub(super) fn identify_sender(&self, heartbeat: &Heartbeat, ip: IpAddr) -> HeartbeatSender {
+        let view = self.newest_view.lock().clone();
+        let claim_serial = view.and_then(|view| view.claim_serials.get(&heartbeat.node).copied());
+        self.claim_monitor
+            .lock()
+            .record(heartbeat, ip, claim_serial.unwrap_or(0), Instant::now())
     }
 
     fn lease_silence_ms(&self) -> BTreeMap<LeaseId, u64> {
@@ -445,6 +487,7 @@ impl ClusterGroupState {
             job_settings: load_job_settings(table)?,
             splits,
             group_locations,
+            claim_serials: load_claim_serials(table)?,
         });
         // Update the delta history before publishing the view. Clients that learn of a new version
         // immediately request the deltas that lead to it.

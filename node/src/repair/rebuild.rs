@@ -182,6 +182,9 @@ impl RepairJob {
                                     shard = ?shard_to_repair,
                                     "failed to reconstruct or copy a lost shard; will retry"
                                 );
+                                if error.is_shard_lost() {
+                                    context.mark_if_unrecoverable(&row, shard_to_repair);
+                                }
                                 outcomes.failed.push(shard_to_repair);
                             }
                         }
@@ -204,6 +207,20 @@ impl RepairJob {
 }
 
 impl RepairContext {
+    /// Called when the reachable disks have too few shards of a stripe. Unless another disk may
+    /// return, the stripe is lost, and the check of the shard's disk must not wait for it.
+    fn mark_if_unrecoverable(&self, row: &StripeRow, shard: ShardToRepair) {
+        let map = &self.sources.map;
+        let mut disks = row
+            .shards()
+            .flat_map(|index| map.shard_locations(row, index));
+        if disks.all(|disk_id| map.is_usable(disk_id) || map.is_lost(disk_id))
+            && let Some(store) = self.sources.local_disks.get(&shard.home_disk)
+        {
+            store.mark_unrecoverable(row.shard_key(shard.index));
+        }
+    }
+
     /// Checks whether the home disk already has an intact copy. If it does, garbage collection will
     /// keep that copy for as long as a stripe row references it. See
     /// `docs/adr/0006-garbage-collection.md`.

@@ -147,7 +147,7 @@ impl ShardSources {
     }
 
     /// Fetches the shards in `candidate_indices` in order, until there are enough for a
-    /// reconstruction. Skips unreadable shards.
+    /// reconstruction. Skips unreadable shards. Of several errors, a transient one is returned.
     pub(super) async fn fetch_inputs(
         &self,
         row: &StripeRow,
@@ -157,14 +157,14 @@ impl ShardSources {
         let mut untried_candidates = candidate_indices.iter().copied();
         let required_input_count = row.shape().data_shard_count();
         let mut inputs = Vec::with_capacity(required_input_count);
-        let mut last_error = FetchError::ConnectionLost;
+        let mut reported_error: Option<FetchError> = None;
         while inputs.len() < required_input_count {
             let indices_to_fetch: Vec<ShardIndex> = untried_candidates
                 .by_ref()
                 .take(required_input_count - inputs.len())
                 .collect();
             if indices_to_fetch.is_empty() {
-                return Err(last_error);
+                return Err(reported_error.unwrap_or(FetchError::ConnectionLost));
             }
             for result in join_all(
                 indices_to_fetch
@@ -175,7 +175,14 @@ impl ShardSources {
             {
                 match result {
                     Ok(fetched_shard) => inputs.push(fetched_shard),
-                    Err(error) => last_error = error,
+                    Err(error)
+                        if reported_error
+                            .as_ref()
+                            .is_none_or(FetchError::is_shard_lost) =>
+                    {
+                        reported_error = Some(error);
+                    }
+                    Err(_) => {}
                 }
             }
         }

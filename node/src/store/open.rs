@@ -32,7 +32,7 @@ use tenfour_types::Scaled;
 
 /// Number of record sequence numbers that recovery skips. A crash may leave unacknowledged records
 /// past the end of the log, and all new records must have higher numbers than those.
-const RESTART_SEQUENCE_SKIP: u64 = 1 << 20;
+pub(super) const RESTART_SEQUENCE_SKIP: u64 = 1 << 20;
 
 /// A disk's recovered state.
 pub(super) struct RecoveredState<D: Disk> {

@@ -93,7 +93,9 @@ queries! { ClusterQuery, ClusterResponse;
     BackupsBeforeRestore -> Option<u64>: BackupsBeforeRestore(number) => number;
     Rebalancing -> RebalanceStatus: Rebalancing(status) => status;
     WasRemoved { node: NodeId } -> bool: WasRemoved(was_removed) => was_removed;
+    IsHostRecorded { node: NodeId, host: cluster::HostIdentity } -> bool: IsHostRecorded(is_recorded) => is_recorded;
     RemovedIds -> (Vec<NodeId>, Vec<DiskId>): RemovedIds { nodes, disks } => (nodes, disks);
+    NodeClaim { node: NodeId } -> super::claims::ClaimStatus: NodeClaim(status) => status;
     Splits -> SplitStatus: Splits(status) => status;
     Locations -> Option<GroupLocations>: Locations(locations) => locations;
     ReportLinks { reporter: Reporter, report: LinkReport }
@@ -135,4 +137,5 @@ queries! { IndexQuery, IndexResponse;
     Chunks { bucket: BucketId, key: ObjectKey, version_command_id: CommandId, offset: u64 } -> Vec<index::Chunk>: Chunks(chunks) => chunks;
     Unmerged { start: Option<CommandId> } -> index::UnmergedPage: Unmerged(page) => page;
     FreedCacheStripes { start: u64 } -> (Vec<StripeId>, u64): FreedCacheStripes { stripes, next_start } => (stripes, next_start);
+    Reclaimable { after: Option<Vec<u8>>, limit: u32, bytes_max: u32 } -> index::ReclaimPage: Reclaimable(page) => page;
 }

@@ -17,12 +17,13 @@ mod request;
 
 use crate::raft::{CommandReply, GroupHeartbeat, ReadQuery, ReadReplyTo, ReplyTo, RequestError};
 use crate::raft_types::Vote;
-use crate::server::cluster::LastHeartbeat;
+use crate::server::cluster::{HeartbeatSender, LastHeartbeat};
 use crate::server::levels::OlderClientGuard;
 use crate::server::{ReplicaCore, greeting, locations};
 use error::ConnectionError;
 use parking_lot::Mutex;
 use request::InboundRequest;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::api::cluster::{Heartbeat, HeartbeatResponse};
@@ -109,6 +110,7 @@ async fn serve_connection(
     connection_permits: &Semaphore,
 ) -> Result<(), ConnectionError> {
     configure_socket(&stream)?;
+    let peer_ip = stream.peer_addr()?.ip().to_canonical();
     let encryption_setting = core.link_identity.encryption_setting;
     let local_hello = core
         .hello
@@ -153,6 +155,7 @@ async fn serve_connection(
     let mut connection = InboundConnection {
         core: Arc::clone(core),
         role,
+        peer_ip,
         peer_max_feature_level,
         outbox: Arc::clone(&outbox),
         tasks,
@@ -187,6 +190,7 @@ fn connection_role(core: &ReplicaCore, peer_hello: &Hello) -> Role {
 struct InboundConnection {
     core: Arc<ReplicaCore>,
     role: Role,
+    peer_ip: IpAddr,
     peer_max_feature_level: Level,
     outbox: Arc<Outbox>,
     tasks: JoinSet<()>,
@@ -296,7 +300,8 @@ impl InboundConnection {
                 );
             }
             FrameKind::Probe => {
-                let report = self.core.peer_links.reachability.own_report();
+                let reachability = &self.core.peer_links.reachability;
+                let report = (reachability.own_report(), reachability.hosts().remove(&self.core.id));
                 self.outbox.enqueue(|out| Frame::write(out, request_id, FrameKind::Success, group_id, &report));
                 self.outbox.schedule_flush();
             }
@@ -399,10 +404,16 @@ impl InboundConnection {
 
     fn handle_node_heartbeat(&self, request_id: u64, heartbeat: Heartbeat) {
         let is_leader = self.core.is_leader(0);
-        if is_leader {
+        let sender = if is_leader {
+            self.core
+                .cluster_state
+                .identify_sender(&heartbeat, self.peer_ip)
+        } else {
+            HeartbeatSender::Other
+        };
+        if sender != HeartbeatSender::Other {
             let Heartbeat {
                 node,
-                epoch: _,
                 poisoned_disks,
                 repair,
                 gc: gc_progress,
@@ -412,6 +423,7 @@ impl InboundConnection {
                 offline_disks,
                 clock_ms,
                 disk_metrics,
+                ..
             } = heartbeat;
             let now = Instant::now();
             let mut heartbeats = self.core.cluster_state.node_heartbeats.lock();
@@ -447,6 +459,8 @@ impl InboundConnection {
             let response = HeartbeatResponse {
                 epoch: versions.map_epoch,
                 latest_scrub_request: versions.last_scrub_request_number,
+                is_claim_stale: sender == HeartbeatSender::Other,
+                had_rival: sender == HeartbeatSender::Holder { had_rival: true },
             };
             self.outbox
                 .enqueue(|out| Frame::write(out, request_id, FrameKind::Success, 0, &response));

@@ -98,6 +98,30 @@ fn has_shards(disk_store: &TestStore, shard_numbers: impl IntoIterator<Item = u6
 }
 
 #[test]
+fn reopened_disk_has_the_progress_with_which_it_was_closed() {
+    let fixture = DiskFixture::new();
+    let mut disk_store = create_at_feature_level(&fixture, Level::NEWEST);
+    for shard_numbers in [0..5, 5..5, 5..5, 5..9] {
+        let earlier = disk_store.progress();
+        store_shards(&disk_store, shard_numbers.clone());
+        delete_shards(&disk_store, shard_numbers.clone().take(1));
+        disk_store.close();
+        let closed = disk_store.progress();
+        assert_eq!(
+            closed.sequence > earlier.sequence,
+            !shard_numbers.is_empty()
+        );
+        drop(disk_store);
+        disk_store = open_at_feature_level(&fixture, Level::NEWEST).0;
+        let opened = disk_store.progress_at_open();
+        assert!(opened.sequence >= closed.sequence);
+        assert_eq!(opened.shard_count, closed.shard_count);
+        assert_eq!(opened.shard_bytes, closed.shard_bytes);
+    }
+    assert_eq!(disk_store.progress().shard_count, 7);
+}
+
+#[test]
 fn startup_read_count_is_independent_of_segment_count_at_newest_level() {
     let count_startup_reads = |feature_level, shard_count: u64| {
         let fixture = DiskFixture::new();

@@ -144,4 +144,6 @@ pub enum ClusterRejection {
         "a cache bucket cannot have versioning (even suspended), object lock, replication or an import"
     )]
     CacheConflict,
+    #[error("another process has claimed node {}", .0.0)]
+    NodeClaimed(NodeId),
 }

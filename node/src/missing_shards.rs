@@ -8,108 +8,111 @@
 //! A shard that is being written is never reported, because a row references a shard only after the
 //! shard is durable. Shards that are still being moved to this disk are left to repair.
 
-use super::{DiskScrubber, ScrubError};
-use crate::scrub::progress::ShardProblem;
-use crate::store::ShardKey;
+use crate::store::{DiskStore, ShardKey};
 use crate::stripe_table::{ScanFallback, StripeRowScan, fetch_stripe_row};
+use std::sync::Arc;
 use tenfour_metadata_client::api::index::StripeSelector;
+use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_placement::ClusterMap;
+use tenfour_rdma::Buffer;
+use tenfour_types::shard_service::ShardError;
 use tenfour_types::{DiskId, PlacementGroupId, ShardIndex, StripeRow};
 use tokio::time::{Instant, sleep};
 
-/// A scan of the stripe rows that may have shards on the disk.
-pub(super) struct TableScan {
-    row_scan: StripeRowScan,
-    /// Shards from the last page of rows that seem to be missing from the disk. They await the
-    /// second check, in `confirm_and_report_missing`.
-    unconfirmed_missing_keys: Vec<ShardKey>,
+/// Why a step of a scrub or of a disk check failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ScanError {
+    #[error("metadata request failed: {0}")]
+    Metadata(#[from] MetadataError),
+    #[error("disk error: {0}")]
+    Disk(#[from] ShardError),
 }
 
-impl DiskScrubber {
-    /// Compares the next page of stripe rows with the shard index, or retries the previous page
-    /// after an error. Returns whether the scan is finished.
-    pub(super) async fn advance_table_scan(&mut self) -> Result<bool, ScrubError> {
-        let started_at = Instant::now();
-        let mut scan = match self.table_scan.take() {
-            Some(scan) => scan,
-            None => {
-                let selectors =
-                    stripe_selectors(&*self.metadata.refresh_map().await?, self.store.id());
-                TableScan {
-                    row_scan: StripeRowScan::new(&self.metadata, selectors, ScanFallback::All),
-                    unconfirmed_missing_keys: Vec::new(),
-                }
-            }
-        };
-        let result = self.compare_next_page(&mut scan).await;
-        self.table_scan = Some(scan);
-        let is_finished = result?;
-        if is_finished {
-            self.table_scan = None;
+/// A scan of the stripe rows that may have shards on a disk.
+pub(crate) struct MissingShardScan {
+    store: Arc<DiskStore<Buffer>>,
+    metadata: Metadata,
+    row_scan: Option<StripeRowScan>,
+    /// The shards of the last page of rows, until they have been looked up.
+    expected_keys: Vec<ShardKey>,
+}
+
+impl MissingShardScan {
+    pub(crate) fn new(store: &Arc<DiskStore<Buffer>>, metadata: &Metadata) -> Self {
+        Self {
+            store: Arc::clone(store),
+            metadata: metadata.clone(),
+            row_scan: None,
+            expected_keys: Vec::new(),
         }
-        self.wait_for_repair().await;
+    }
+
+    /// Compares the next page of stripe rows with the shard index, or retries the previous page
+    /// after an error. Queues the missing shards for repair and returns them; `None` at the end.
+    pub(crate) async fn next_page(&mut self) -> Result<Option<Vec<ShardKey>>, ScanError> {
+        let started_at = Instant::now();
+        if self.expected_keys.is_empty() && !self.load_expected_keys().await? {
+            return Ok(None);
+        }
+        let unconfirmed_keys = self.find_missing(self.expected_keys.clone()).await?;
+        let missing_keys = self.confirm_missing(unconfirmed_keys).await?;
+        self.expected_keys.clear();
+        for key in &missing_keys {
+            self.store.mark_missing(*key);
+        }
         // Sleep for as long as the page took, so that the metadata service has capacity for other
         // queries.
         sleep(started_at.elapsed()).await;
-        Ok(is_finished)
+        Ok(Some(missing_keys))
     }
 
-    async fn compare_next_page(&self, scan: &mut TableScan) -> Result<bool, ScrubError> {
-        if scan.unconfirmed_missing_keys.is_empty() {
-            let Some(page) = scan.row_scan.next_page().await? else {
-                return Ok(true);
-            };
-            let map = self.metadata.map();
-            let disk_id = self.store.id();
-            let expected_keys = page
-                .iter()
-                .flat_map(|row| expected_shard_keys(&map, row, disk_id))
-                .collect();
-            scan.unconfirmed_missing_keys = self
-                .store
-                .run_blocking(|store| store.find_missing(expected_keys))
-                .await??;
-        }
-        if !scan.unconfirmed_missing_keys.is_empty() {
-            self.confirm_and_report_missing(&scan.unconfirmed_missing_keys)
-                .await?;
-            scan.unconfirmed_missing_keys.clear();
-        }
-        Ok(false)
+    /// Returns false at the end of the table.
+    async fn load_expected_keys(&mut self) -> Result<bool, ScanError> {
+        let disk_id = self.store.id();
+        let row_scan = match &mut self.row_scan {
+            Some(row_scan) => row_scan,
+            unstarted => {
+                let selectors = stripe_selectors(&*self.metadata.refresh_map().await?, disk_id);
+                unstarted.insert(StripeRowScan::new(
+                    &self.metadata,
+                    selectors,
+                    ScanFallback::All,
+                ))
+            }
+        };
+        let Some(page) = row_scan.next_page().await? else {
+            return Ok(false);
+        };
+        let map = self.metadata.map();
+        self.expected_keys = page
+            .iter()
+            .flat_map(|row| expected_shard_keys(&map, row, disk_id))
+            .collect();
+        Ok(true)
     }
 
-    /// Checks seemingly missing shards again, since their rows or the map may have changed. Reports
-    /// those that are still missing.
-    async fn confirm_and_report_missing(
-        &self,
-        missing_keys: &[ShardKey],
-    ) -> Result<(), ScrubError> {
+    /// Checks seemingly missing shards again, since their rows or the map may have changed.
+    async fn confirm_missing(&self, keys: Vec<ShardKey>) -> Result<Vec<ShardKey>, ScanError> {
+        if keys.is_empty() {
+            return Ok(keys);
+        }
         let mut keys_with_rows = Vec::new();
-        for key in missing_keys {
-            keys_with_rows.extend(
-                fetch_stripe_row(&self.metadata, key.stripe)
-                    .await?
-                    .map(|row| (*key, row)),
-            );
+        for key in keys {
+            let row = fetch_stripe_row(&self.metadata, key.stripe).await?;
+            keys_with_rows.extend(row.map(|row| (key, row)));
         }
         let map = self.metadata.refresh_map().await?;
-        let is_still_expected = |(key, row): &(ShardKey, StripeRow)| {
-            expected_shard_keys(&map, row, self.store.id()).contains(key)
-        };
         let expected_keys = keys_with_rows
             .into_iter()
-            .filter(is_still_expected)
+            .filter(|(key, row)| expected_shard_keys(&map, row, self.store.id()).contains(key))
             .map(|(key, _)| key)
             .collect();
-        for key in self
-            .store
-            .run_blocking(|store| store.find_missing(expected_keys))
-            .await??
-        {
-            self.store.mark_missing(key);
-            self.report_bad_shard(&key, ShardProblem::Missing);
-        }
-        Ok(())
+        self.find_missing(expected_keys).await
+    }
+
+    async fn find_missing(&self, keys: Vec<ShardKey>) -> Result<Vec<ShardKey>, ScanError> {
+        let lookup = self.store.run_blocking(|store| store.find_missing(keys));
+        Ok(lookup.await??)
     }
 }
 

@@ -4,15 +4,13 @@
 //!    shards.
 //! 2. Read and verify each copy. A copy is a shard as stored on this disk.
 
-mod table;
-
 use super::ScrubConfig;
 use super::progress::{ScrubCounters, ShardProblem};
 use super::state::{STATE_KEY, ScrubPhase, ScrubState};
+use crate::missing_shards::{MissingShardScan, ScanError};
 use crate::store::{DiskStore, ShardKey, StoredCopy};
 use std::sync::Arc;
 use std::time::Duration;
-use table::TableScan;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::jobs::JobKind;
 use tenfour_metadata_client::jobs::RateLimiter;
@@ -44,15 +42,6 @@ const REPAIR_WAIT_MAX: Duration = Duration::from_secs(600);
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Why a scrub step failed.
-#[derive(Debug, thiserror::Error)]
-enum ScrubError {
-    #[error("metadata request failed: {0}")]
-    Metadata(#[from] tenfour_metadata_client::MetadataError),
-    #[error("disk error: {0}")]
-    Disk(#[from] ShardError),
-}
-
 pub(super) struct DiskScrubber {
     store: Arc<DiskStore<Buffer>>,
     metadata: Metadata,
@@ -63,7 +52,7 @@ pub(super) struct DiskScrubber {
     /// The state to save in the next checkpoint. It advances only while no bad shard awaits repair.
     checkpoint_state: ScrubState,
     /// Set while a cycle compares the stripe table with the disk's shard index.
-    table_scan: Option<TableScan>,
+    table_scan: Option<MissingShardScan>,
     /// How much longer this cycle may wait for repair, counting only the time in which repair makes
     /// no progress.
     repair_wait_budget: Duration,
@@ -142,13 +131,9 @@ impl DiskScrubber {
 
     /// Processes the next page of stripe rows or copies, depending on the phase. If no cycle is
     /// running, waits up to `POLL_INTERVAL` for an operator to request one.
-    async fn run_next_step(&mut self) -> Result<(), ScrubError> {
+    async fn run_next_step(&mut self) -> Result<(), ScanError> {
         match self.state.phase {
-            ScrubPhase::CompareTable => {
-                if self.advance_table_scan().await? {
-                    self.state.phase = ScrubPhase::VerifyCopies(None);
-                }
-            }
+            ScrubPhase::CompareTable => self.compare_next_page().await?,
             ScrubPhase::VerifyCopies(cursor) => self.verify_next_page(cursor).await?,
             ScrubPhase::Idle => {
                 drop(timeout(POLL_INTERVAL, self.operator_request_receiver.changed()).await);
@@ -157,7 +142,23 @@ impl DiskScrubber {
         Ok(())
     }
 
-    async fn verify_next_page(&mut self, after_key: Option<ShardKey>) -> Result<(), ScrubError> {
+    async fn compare_next_page(&mut self) -> Result<(), ScanError> {
+        let scan = self
+            .table_scan
+            .get_or_insert_with(|| MissingShardScan::new(&self.store, &self.metadata));
+        let Some(missing_keys) = scan.next_page().await? else {
+            self.table_scan = None;
+            self.state.phase = ScrubPhase::VerifyCopies(None);
+            return Ok(());
+        };
+        for key in &missing_keys {
+            self.report_bad_shard(key, ShardProblem::Missing);
+        }
+        self.wait_for_repair().await;
+        Ok(())
+    }
+
+    async fn verify_next_page(&mut self, after_key: Option<ShardKey>) -> Result<(), ScanError> {
         self.used_bytes = self.store.status().used_bytes;
         self.wait_for_repair().await;
         let page = self
@@ -196,7 +197,7 @@ impl DiskScrubber {
         Ok(())
     }
 
-    async fn verify_and_report(&self, key: ShardKey) -> Result<(), ScrubError> {
+    async fn verify_and_report(&self, key: ShardKey) -> Result<(), ScanError> {
         match self.store.verify_async(key).await {
             Ok(()) => self.counters.record_intact(self.store.id()),
             // The shard was deleted after it was listed.
