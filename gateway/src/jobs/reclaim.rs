@@ -13,7 +13,7 @@ use crate::gateway::Gateway;
 use crate::nodes::reserve;
 use crate::pack::{MEDIUM_BYTES_MAX, STRIPE_OBJECTS_MAX};
 use sparse::{SparseStripe, SparseStripes, batch_len, frees_space};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tenfour_metadata_client::MetadataError;
 use tenfour_metadata_client::api::cluster::ClusterStatus;
@@ -25,7 +25,6 @@ use tenfour_ops::transfer::WriteError;
 use tenfour_placement::free_capacity_by_disk;
 use tenfour_types::flow::ReserveAccess;
 use tenfour_types::level::SPACE_RECOVERY_LEVEL;
-use tenfour_types::shard_service::DiskStatus;
 use tenfour_types::{MetaGroupId, Scaled, StripeId};
 use tokio::time::{Instant, sleep};
 
@@ -230,22 +229,19 @@ impl Gateway {
 /// Counts only the free space that stripes can use, so a cluster is also short of space if all of it
 /// is on too few nodes.
 fn is_space_short(status: &ClusterStatus) -> bool {
-    let is_writable =
-        |disk: &&DiskStatus| disk.healthy && status.map.accepts_substitute_shards(disk.disk);
-    let free_bytes_by_node: Vec<Vec<u64>> = status
-        .disks
-        .values()
-        .map(|disks| {
-            let disks = disks.iter().filter(is_writable);
-            let free_bytes = disks.map(|disk| disk.capacity_bytes.saturating_sub(disk.used_bytes));
-            free_bytes.collect::<Vec<_>>()
-        })
-        .filter(|free_bytes| !free_bytes.is_empty())
-        .collect();
-    let disks = status.disks.values().flatten().filter(is_writable);
-    let capacity_bytes = disks
-        .map(|disk| disk.capacity_bytes)
-        .fold(0, u64::saturating_add);
-    let usable_bytes = free_capacity_by_disk(&free_bytes_by_node, status.map.shape()).shard_bytes;
+    let map = &status.map;
+    let mut capacity_bytes = 0_u64;
+    let mut free_bytes_by_domain: BTreeMap<_, Vec<u64>> = BTreeMap::new();
+    for disk in status.disks.values().flatten() {
+        if disk.healthy && map.accepts_substitute_shards(disk.disk) {
+            capacity_bytes = capacity_bytes.saturating_add(disk.capacity_bytes);
+            free_bytes_by_domain
+                .entry(map.spread_domain_of(disk.disk))
+                .or_default()
+                .push(disk.capacity_bytes.saturating_sub(disk.used_bytes));
+        }
+    }
+    let free_bytes = Vec::from_iter(free_bytes_by_domain.into_values());
+    let usable_bytes = free_capacity_by_disk(&free_bytes, map.shape()).shard_bytes;
     capacity_bytes > 0 && usable_bytes <= capacity_bytes / SHORTAGE_DIVISOR
 }
