@@ -92,7 +92,7 @@ fn choose_options(seed: u64) -> String {
         ),
         // The other workloads need their writes to succeed. The data would not fit without a
         // drained node, or without a failed disk that nobody replaces.
-        2 | 3 => format!(
+        2 => format!(
             "--plain --fill {} --nodes {} --load-s 6 --clients 1 --bytes-max 10KiB --faults {}",
             pick(rng, &[50, 67, 80, 90, 97]),
             pick(rng, &[3, 3, 4]),
