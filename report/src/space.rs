@@ -6,6 +6,7 @@
 
 use crate::units::ByteSize;
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
 use tenfour_metadata_client::api::cluster::ClusterStatus;
 use tenfour_placement::{ClusterMap, DiskState, NodeState, free_capacity_by_disk};
 
@@ -96,22 +97,22 @@ pub struct FreeObjectCapacity {
 
 /// Estimates how many object bytes can still be stored, from each disk's free space.
 pub fn free_object_capacity(status: &ClusterStatus) -> FreeObjectCapacity {
-    let free_bytes_of_node_disks = |(node_id, disks): (&NodeId, &Vec<DiskStatus>)| {
-        let writable_disks = disks
-            .iter()
-            .filter(|disk| disk.healthy && accepts_shards(&status.map, *node_id, disk.disk));
-        Some(writable_disks.map(usable_free_bytes).collect::<Vec<_>>())
-            .filter(|free_bytes_by_disk| !free_bytes_by_disk.is_empty())
-    };
-    let shape = status.map.shape();
-    let shard_capacity = free_capacity_by_disk(
-        &status
-            .disks
-            .iter()
-            .filter_map(free_bytes_of_node_disks)
-            .collect::<Vec<_>>(),
-        shape,
-    );
+    let map = &status.map;
+    let mut free_bytes_by_domain: BTreeMap<NodeId, Vec<u64>> = BTreeMap::new();
+    for (node_id, disks) in &status.disks {
+        for disk in disks {
+            if disk.healthy && accepts_shards(map, *node_id, disk.disk) {
+                let domain = map.spread_domain_of_node(*node_id);
+                free_bytes_by_domain
+                    .entry(domain)
+                    .or_default()
+                    .push(usable_free_bytes(disk));
+            }
+        }
+    }
+    let shape = map.shape();
+    let shard_capacity =
+        free_capacity_by_disk(&Vec::from_iter(free_bytes_by_domain.into_values()), shape);
     FreeObjectCapacity {
         total_bytes: shape.bytes_excluding_parity(shard_capacity.shard_bytes),
         full_tolerance_bytes_left: shape

@@ -342,6 +342,10 @@ fn no_placement_reason(map: &ClusterMap) -> &'static str {
         return "no placement groups exist yet: once all nodes have registered, run `tenfour admin \
              lay-groups`";
     }
+    if map.hosts.are_failure_domains {
+        return "too few hosts are reachable and writable: a new object would not survive the loss of \
+             one host; `tenfour status` shows the nodes and links that are down";
+    }
     if map.has_spread_rule() {
         return "too few nodes are reachable and writable: a new object would not survive the loss of \
              one node; `tenfour status` shows the nodes and links that are down";

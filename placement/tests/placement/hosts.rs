@@ -32,7 +32,7 @@ fn cluster(nodes_per_host: &[u32], are_failure_domains: bool) -> ClusterMap {
 fn max_shards_per_host(map: &ClusterMap, disks: impl Iterator<Item = DiskId>) -> usize {
     let mut counts = BTreeMap::new();
     disks.for_each(|disk| *counts.entry(map.host_of_disk(disk)).or_default() += 1);
-    counts.into_values().max().unwrap()
+    counts.into_values().max().expect("a shard")
 }
 
 #[test]

@@ -321,7 +321,7 @@ fn every_fault_raises_the_severity() {
     type FaultInjector = fn(&mut ClusterHealth);
     let faults: [(Severity, FaultInjector); 9] = [
         (Severity::Warning, |health| {
-            health.unrestorable_backup_count = 1
+            health.unrestorable_backup_count = 1;
         }),
         (Severity::Critical, |health| {
             health.unavailable_groups.push(MetaGroupId(1));
@@ -528,7 +528,7 @@ fn failing_gateways_and_metadata_fail_writes_and_are_critical() {
             health.status.activity.gateway_silence_ms = [("gateway".to_owned(), 11_000)].into();
         }),
         (None, |health| {
-            health.metadata_status = metadata_status_with(2)
+            health.metadata_status = metadata_status_with(2);
         }),
         (Some(WriteFailure::NoMetadataMajority), |health| {
             health.metadata_status = metadata_status_with(1);

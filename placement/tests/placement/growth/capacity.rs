@@ -73,7 +73,7 @@ impl Model {
     }
 
     fn lose_disk(&mut self, id: DiskId) {
-        self.map.disks.get_mut(&id).unwrap().state = DiskState::Poisoned;
+        self.map.disks.get_mut(&id).expect("a known disk").state = DiskState::Poisoned;
         for copies in self.copies.values_mut() {
             copies.remove(&id);
         }
