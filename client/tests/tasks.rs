@@ -37,6 +37,9 @@ fn assert_every_call_is_spawnable(client: &Client, device_region: &DeviceRegion)
         client.put_each("b", &[], &PutOptions::default()).await;
         client.head_many("b", &[]).await;
         client.delete_many("b", &[]).await;
+        let _ = client
+            .copy_object(("b", "k", None), "b", "copy", &Headers::default())
+            .await;
     });
     let client = clone_client();
     assert_spawnable(async move {
