@@ -10,8 +10,7 @@
 //! If nodes share hosts, which the map records from feature level 6 on, [`HOSTS_FORMAT_MARKER`] and
 //! `hosts` take the place of [`EXTENDED_FORMAT_MARKER`].
 
-use crate::hosts::SharedHosts;
-use crate::map::ClusterMap;
+use crate::map::{ClusterMap, SharedHosts};
 use serde::de::{Error, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;

@@ -7,7 +7,6 @@
 use crate::capacity::free_capacity;
 use crate::map::{ClusterMap, DiskState};
 use crate::shape::{NODES_FOR_SPREAD_RULE, widest_shape};
-use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use tenfour_types::shard_service::DiskStatus;
 use tenfour_types::{DiskId, NodeId};
@@ -17,15 +16,6 @@ use tenfour_types::{DiskId, NodeId};
 const FILL_PERCENT_MAX: u64 = 80;
 /// Two estimates of capacity count as equal if one is at least this percentage of the other.
 const EQUAL_CAPACITY_PERCENT: u64 = 99;
-
-/// The nodes that share hosts. It has its default value if none do, and below feature level 6.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct SharedHosts {
-    /// For each node that is not the first on its host, the first one: that with the lowest id.
-    pub first_nodes: BTreeMap<NodeId, NodeId>,
-    /// Whether stripes are spread over hosts before nodes.
-    pub are_failure_domains: bool,
-}
 
 impl ClusterMap {
     /// Returns a node's host, which is identified by the lowest id of its nodes.

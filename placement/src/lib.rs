@@ -58,8 +58,7 @@ pub use difference::{DeltaError, MapDelta};
 pub use growth::{
     DiskUsage, MovePlanner, PendingMoves, move_slots_back_to_node, next_moves, replace_node,
 };
-pub use hosts::SharedHosts;
-pub use map::{ClusterMap, Disk, DiskState, Node, NodeState, PlacementGroup, Slot};
+pub use map::{ClusterMap, Disk, DiskState, Node, NodeState, PlacementGroup, SharedHosts, Slot};
 pub use moves::{PlannedMove, moves_between};
 pub use plan::{plan, reassign_lost_slots, rebalance};
 pub use redundancy::{Redundancy, node_tolerance, tolerance_with_even_spread};

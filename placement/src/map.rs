@@ -4,7 +4,6 @@
 //! reference disks or nodes that it does not contain. Such disks and nodes count as unusable, and
 //! never cause a panic.
 
-use crate::hosts::SharedHosts;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use tenfour_types::limits::TOTAL_SHARDS;
@@ -28,6 +27,15 @@ pub struct ClusterMap {
 
 impl Wire for ClusterMap {
     const NAME: &'static str = "cluster map";
+}
+
+/// The nodes that share hosts. It has its default value if none do, and below feature level 6.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct SharedHosts {
+    /// For each node that is not the first on its host, the first one: that with the lowest id.
+    pub first_nodes: BTreeMap<NodeId, NodeId>,
+    /// Whether stripes are spread over hosts before nodes.
+    pub are_failure_domains: bool,
 }
 
 /// One storage server.

@@ -12,7 +12,6 @@
 
 use crate::cluster::{Cluster, Role};
 use crate::kernel::{MachineId, Random};
-use crate::replicas::PANIC_RESTART_TIME;
 use clap::ValueEnum;
 use std::collections::BTreeSet;
 use std::fmt;
@@ -20,6 +19,8 @@ use std::str::FromStr;
 use std::time::Duration;
 use tenfour_chaos::schedule::is_small_cluster;
 
+/// Time allowed for a replica to notice an injected panic, exit and be restarted.
+pub const PANIC_RESTART_TIME: Duration = Duration::from_secs(2);
 /// Maximum number of storage nodes that are faulty at the same time. Equals the number of parity
 /// shards in a 10+4 stripe.
 pub const FAULTY_NODES_MAX: usize = 4;

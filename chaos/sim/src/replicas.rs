@@ -6,6 +6,7 @@
 
 use crate::cluster::{Cluster, Role};
 use crate::kernel::{self, MachineId};
+use crate::plan::PANIC_RESTART_TIME;
 use crate::storage::take_snapshot;
 use anyhow::{Context, Result};
 use std::fs::File;
@@ -20,8 +21,6 @@ use tokio::time::{Instant, sleep};
 /// A metadata group move that takes longer than this is considered stalled.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Time allowed for a replica to notice an injected panic, exit and be restarted.
-pub const PANIC_RESTART_TIME: Duration = Duration::from_secs(2);
 
 fn replica_data_dir(cluster: &Cluster, machine: MachineId) -> PathBuf {
     Path::new(&cluster.machine_dir(machine)).join("data")

@@ -6,13 +6,12 @@
 //! instead moved to another machine, the others find their records wrong, and report again.
 
 use super::ClusterTxn;
-use super::map::{load, publish_map};
 use crate::state::keys::tag;
 use crate::state::rows;
 use crate::table::{Table, TableError};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use tenfour_metadata_client::api::cluster::{ClusterReply, HostIdentity};
+use tenfour_metadata_client::api::cluster::HostIdentity;
 use tenfour_placement::{ClusterMap, NodeState, SharedHosts};
 use tenfour_types::NodeId;
 use tenfour_types::level::HOSTS_LEVEL;
@@ -22,7 +21,7 @@ use tenfour_types::level::HOSTS_LEVEL;
 pub struct HostRegistry {
     nodes: BTreeMap<NodeId, HostRecord>,
     /// Unlike the map's field of this name, this is also set while no nodes share a host.
-    are_failure_domains: bool,
+    pub(super) are_failure_domains: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -44,7 +43,7 @@ impl HostRegistry {
         Ok(rows::get_singleton(table, tag::HOSTS)?.unwrap_or_default())
     }
 
-    fn save(&self, txn: &mut ClusterTxn<'_>) -> Result<(), TableError> {
+    pub(super) fn save(&self, txn: &mut ClusterTxn<'_>) -> Result<(), TableError> {
         rows::put_singleton(txn.table, tag::HOSTS, self)
     }
 
@@ -60,7 +59,7 @@ impl HostRegistry {
         records.map(|(id, record)| (id, record.reported)).collect()
     }
 
-    fn record(&mut self, node_id: NodeId, host: &HostIdentity) {
+    pub(super) fn record(&mut self, node_id: NodeId, host: &HostIdentity) {
         if host.boot_id.is_some() {
             let is_new_boot = self
                 .nodes
@@ -120,29 +119,6 @@ impl HostRegistry {
         }
         first_nodes
     }
-}
-
-pub(super) fn set_node_host(
-    txn: &mut ClusterTxn<'_>,
-    node_id: NodeId,
-    host: &HostIdentity,
-) -> Result<ClusterReply, TableError> {
-    change_registry(txn, |registry| registry.record(node_id, host))
-}
-
-pub(super) fn spread_over_hosts(txn: &mut ClusterTxn<'_>) -> Result<ClusterReply, TableError> {
-    change_registry(txn, |registry| registry.are_failure_domains = true)
-}
-
-fn change_registry(
-    txn: &mut ClusterTxn<'_>,
-    change: impl FnOnce(&mut HostRegistry),
-) -> Result<ClusterReply, TableError> {
-    let mut registry = HostRegistry::load(txn.table)?;
-    change(&mut registry);
-    registry.save(txn)?;
-    let map = load(txn.table)?;
-    publish_map(txn, &map, map.clone())
 }
 
 /// Sets the hosts of a map that is about to replace `old_map`, and forgets those of removed nodes.

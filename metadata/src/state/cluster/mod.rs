@@ -365,8 +365,8 @@ impl<'a> ClusterTxn<'a> {
             ClusterCommand::SetAutoSpread { is_enabled } => {
                 locations::set_auto_spread(self, *is_enabled)
             }
-            ClusterCommand::SetNodeHost { node, host } => hosts::set_node_host(self, *node, host),
-            ClusterCommand::SpreadOverHosts => hosts::spread_over_hosts(self),
+            ClusterCommand::SetNodeHost { node, host } => nodes::set_node_host(self, *node, host),
+            ClusterCommand::SpreadOverHosts => nodes::spread_over_hosts(self),
             ClusterCommand::SetToleratedNodeLosses { node_losses } => {
                 map::set_node_tolerance(self, *node_losses)
             }

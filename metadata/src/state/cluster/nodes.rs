@@ -1,9 +1,10 @@
 //! Registers storage nodes and their disks in the cluster map, and changes their states.
 
+use super::hosts::HostRegistry;
 use super::map::{load, publish_map, replan_placement_groups, supports_gradual_moves};
 use super::{ClusterTxn, growth, replaced};
 use crate::table::TableError;
-use tenfour_metadata_client::api::cluster::{ClusterRejection, ClusterReply};
+use tenfour_metadata_client::api::cluster::{ClusterRejection, ClusterReply, HostIdentity};
 use tenfour_placement::{Disk, DiskState, Node, NodeState, move_slots_back_to_node};
 use tenfour_types::{DiskId, NodeId};
 
@@ -81,6 +82,29 @@ pub(super) fn register_node(
     }
     map.groups = replan_placement_groups(txn, &map, needs_rebalance)?;
     publish_map(txn, &old_map, map)
+}
+
+pub(super) fn set_node_host(
+    txn: &mut ClusterTxn<'_>,
+    node_id: NodeId,
+    host: &HostIdentity,
+) -> Result<ClusterReply, TableError> {
+    change_hosts(txn, |registry| registry.record(node_id, host))
+}
+
+pub(super) fn spread_over_hosts(txn: &mut ClusterTxn<'_>) -> Result<ClusterReply, TableError> {
+    change_hosts(txn, |registry| registry.are_failure_domains = true)
+}
+
+fn change_hosts(
+    txn: &mut ClusterTxn<'_>,
+    change: impl FnOnce(&mut HostRegistry),
+) -> Result<ClusterReply, TableError> {
+    let mut registry = HostRegistry::load(txn.table)?;
+    change(&mut registry);
+    registry.save(txn)?;
+    let map = load(txn.table)?;
+    publish_map(txn, &map, map.clone())
 }
 
 pub(super) fn set_node_state(
