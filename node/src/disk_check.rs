@@ -4,9 +4,12 @@
 //! Any other disk may have lost writes: it may be a restored snapshot or a clone, its drive may have
 //! dropped its cache, or recovery may have erased a record. No record outside the disk is recent
 //! enough to rule that out, except the stripe table. The check therefore compares the disk's index
-//! with that table, and waits until repair has rebuilt what is missing. The disk serves meanwhile.
+//! with that table and with the ends of the segments, and waits until repair has rebuilt what is
+//! missing. The disk serves meanwhile.
 //!
 //! Invariant: a disk is reported as unverified from when it opens until its check has finished.
+
+mod segments;
 
 use crate::OpenDisks;
 use crate::config::{DiskConfig, NodeConfig};
@@ -22,6 +25,7 @@ use tenfour_metadata_client::jobs::{BackgroundTask, JobKind};
 use tenfour_placement::{ClusterMap, Slot};
 use tenfour_rdma::Buffer;
 use tenfour_types::bugs::{Bug, is_planted};
+use tenfour_types::shard_service::ShardError;
 use tenfour_types::{DiskId, Scaled};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -30,6 +34,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The scan pauses while more shards than this await repair. The store lists twice as many.
 const PENDING_REPAIRS_MAX: usize = 32 << 10;
+/// Bounds the memory for the copies of damaged segments. Each batch reads the whole index.
+const SEGMENTS_PER_BATCH: usize = 1024;
 /// Pauses before further passes, during which the disk counts as verified unless they find
 /// something. They cover uploads that stored a shard before the restart, and committed later.
 const FOLLOW_UP_DELAYS: [Duration; 2] = [Duration::from_secs(10), Duration::from_secs(3600)];
@@ -210,6 +216,12 @@ impl DiskChecker {
     async fn check_forever(self: Arc<Self>, config: DiskConfig, store: Arc<DiskStore<Buffer>>) {
         let mut requests = self.check_requests.subscribe();
         let mut follow_up_delays = [].iter();
+        if self.trust(&config, &store) == DiskTrust::Verified
+            && !config.may_create
+            && store.run_blocking(DiskStore::has_short_segment).await == Ok(true)
+        {
+            self.set_trust(config.id, DiskTrust::Incomplete);
+        }
         loop {
             if self.trust(&config, &store) != DiskTrust::Verified {
                 self.check_and_await_repair(&config, &store).await;
@@ -227,12 +239,37 @@ impl DiskChecker {
         }
     }
 
+    /// Queues for repair the copies that the index lists, but that are cut off from their segments.
+    async fn check_segments(&self, store: &Arc<DiskStore<Buffer>>) -> Result<(), ShardError> {
+        let segment_numbers = segments::find_segments_with_damaged_tail(store).await?;
+        for batch in Vec::from_iter(segment_numbers).chunks(SEGMENTS_PER_BATCH) {
+            self.set_trust(store.id(), DiskTrust::Incomplete);
+            let batch = batch.iter().copied().collect();
+            let copies = segments::copies_in_segments(store, &batch).await?;
+            for copies in copies.chunks(PENDING_REPAIRS_MAX / 2) {
+                wait_until(|| store.damaged_keys().len() <= PENDING_REPAIRS_MAX).await;
+                for copy in copies {
+                    segments::is_damaged(store, *copy).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// Returns once the disk is verified. Never returns if it is taken out of service first.
     async fn check_and_await_repair(&self, config: &DiskConfig, store: &Arc<DiskStore<Buffer>>) {
         let disk_id = config.id;
         // Repair ignores a disk that the map calls lost. An operator may still return it.
         wait_until(|| store.is_fully_functional() && !self.metadata.map().is_lost(disk_id)).await;
         let map_at_start = self.metadata.map();
+        // Follow-up passes look only for stripes that were committed late.
+        while self.trust(config, store) != DiskTrust::Verified
+            && let Err(error) = self.check_segments(store).await
+        {
+            tracing::debug!(target_id = %disk_id, %error, "failed to check a disk's segments; will retry");
+            sleep(POLL_INTERVAL.scaled()).await;
+            wait_until(|| store.is_fully_functional()).await;
+        }
         let mut scan = MissingShardScan::new(store, &self.metadata);
         let mut missing_shard_count = 0;
         loop {

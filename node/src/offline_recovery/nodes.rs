@@ -322,6 +322,7 @@ impl RemoteDisk {
             payload_bytes,
             record_bytes: record_bytes(payload_bytes as usize) as u64,
             sequence: 0,
+            segment_number: 0,
         };
         Ok(CopyPage {
             copies: page.entries.into_iter().map(to_stored_copy).collect(),

@@ -9,6 +9,7 @@
 use super::DiskStore;
 use super::open::RESTART_SEQUENCE_SKIP;
 use super::record::ShardKey;
+use super::segment::{FIRST_RECORD_OFFSET, segment_file_name};
 use super::shared::SharedDiskState;
 use crate::disk::Disk;
 use std::collections::BTreeSet;
@@ -27,6 +28,7 @@ pub(super) trait ShardInventory: Send + Sync {
     fn load_value(&self, name: &str) -> Option<Vec<u8>>;
     fn save_value(&self, name: &str, value: &[u8]);
     fn next_sequence(&self) -> u64;
+    fn has_short_segment(&self) -> bool;
 }
 
 impl<D: Disk> ShardInventory for Arc<SharedDiskState<D>> {
@@ -67,6 +69,24 @@ impl<D: Disk> ShardInventory for Arc<SharedDiskState<D>> {
     }
     fn next_sequence(&self) -> u64 {
         self.space.lock().next_sequence
+    }
+    fn has_short_segment(&self) -> bool {
+        let segment_numbers: Vec<u32> = self.space.lock().segments.keys().copied().collect();
+        segment_numbers.into_iter().any(|number| {
+            let live_bytes = || {
+                let state = self.space.lock();
+                let segment = state.segments.get(&number);
+                segment.map_or(0, |segment| segment.live_stats.bytes)
+            };
+            // The segment may be filled or freed while its length is read.
+            let earlier_live_bytes = live_bytes();
+            let file = self.disk.open(&segment_file_name(number));
+            file.and_then(|file| self.disk.length(&file))
+                .is_ok_and(|file_bytes| {
+                    let record_bytes = file_bytes.saturating_sub(FIRST_RECORD_OFFSET.into());
+                    record_bytes < earlier_live_bytes.min(live_bytes())
+                })
+        })
     }
 }
 
@@ -113,6 +133,11 @@ impl<M> DiskStore<M> {
         let mut unrecoverable_keys = self.unrecoverable_keys.lock();
         unrecoverable_keys.retain(|key| damaged_keys.contains(key));
         damaged_keys.len() - unrecoverable_keys.len()
+    }
+
+    /// Whether a segment file is too short for the copies that the index places in it.
+    pub fn has_short_segment(&self) -> bool {
+        self.shared_state.has_short_segment()
     }
 
     /// Returns the progress that recovery found.

@@ -18,6 +18,7 @@ pub struct StoredCopy {
     /// The record's sequence number, which is its position in the disk's write order. Copies that
     /// were stored or moved later have a higher number.
     pub sequence: u64,
+    pub segment_number: u32,
 }
 
 /// One page of a disk's shard copies.
@@ -94,6 +95,7 @@ impl Index {
             payload_bytes: row.payload_bytes,
             record_bytes: record_bytes(row.payload_bytes as usize) as u64,
             sequence: row.sequence,
+            segment_number: row.segment_number,
         };
         Ok(CopyPage {
             copies: rows.into_iter().take(limit).map(to_stored_copy).collect(),

@@ -122,6 +122,22 @@ fn reopened_disk_has_the_progress_with_which_it_was_closed() {
 }
 
 #[test]
+fn segment_that_was_truncated_after_a_clean_stop_is_noticed() {
+    let fixture = DiskFixture::new();
+    let disk_store = create_at_feature_level(&fixture, Level::NEWEST);
+    store_shards(&disk_store, 0..8);
+    assert!(!disk_store.has_short_segment());
+    drop(disk_store);
+    fixture
+        .disk
+        .corrupt_file(&segment_file_name(0), |contents| {
+            contents.truncate(32 << 10);
+        });
+    let (disk_store, _) = open_at_feature_level(&fixture, Level::NEWEST);
+    assert!(disk_store.has_short_segment());
+}
+
+#[test]
 fn startup_read_count_is_independent_of_segment_count_at_newest_level() {
     let count_startup_reads = |feature_level, shard_count: u64| {
         let fixture = DiskFixture::new();
