@@ -418,7 +418,7 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
             server_exits.remove(index);
         }
     }
-    // Of a node and its clone, the one that is rejected may exit.
+    // A clone fault excuses exits of both copies of the node, since either may be rejected.
     server_exits.retain(|(machine, _)| {
         !faults.iter().any(|fault| {
             fault.kind == SimFaultKind::CloneNode && fault.machine == original_of(*machine)
