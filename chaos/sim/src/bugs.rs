@@ -217,6 +217,9 @@ pub struct BugsArguments {
     /// Search only for this bug.
     #[arg(long, value_name = "NAME", value_parser = Bug::from_name)]
     only: Option<Bug>,
+    /// Do not search for these bugs.
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', value_parser = Bug::from_name)]
+    except: Vec<Bug>,
 }
 
 /// Searches for the planted bugs in parallel, with one worker per CPU. Returns whether all were
@@ -227,10 +230,8 @@ pub fn search_for_bugs(arguments: &BugsArguments) -> Result<bool> {
     }
     disable_aslr();
     let cpus = CpuList::from_affinity_mask();
-    let is_selected = |scenario: &&BugScenario| {
-        arguments
-            .only
-            .is_none_or(|selected_bug| selected_bug == scenario.0)
+    let is_selected = |(bug, ..): &&BugScenario| {
+        arguments.only.is_none_or(|only| only == *bug) && !arguments.except.contains(bug)
     };
     let remaining_scenarios = Mutex::new(SCENARIOS.iter().filter(is_selected));
     let next_scenario = || {
