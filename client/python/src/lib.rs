@@ -111,6 +111,8 @@ mod _native {
     #[pymodule_export]
     use super::handles::{NativeHandle, open_many, open_object, open_prefix};
     #[pymodule_export]
+    use super::memory::memory_layout;
+    #[pymodule_export]
     use super::uploads::NativeUpload;
     #[pymodule_export]
     use super::waiting::Cancellation;

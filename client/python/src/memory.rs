@@ -22,7 +22,7 @@ use pyo3::buffer::PyUntypedBuffer;
 use pyo3::exceptions::{PyBufferError, PyMemoryError, PyTypeError};
 use pyo3::prelude::{Bound, Py, PyAny, PyAnyMethods, PyErr, PyResult, PyTypeMethods, Python};
 use pyo3::types::{PyBytes, PyMemoryView};
-use pyo3::{ffi, intern};
+use pyo3::{ffi, intern, pyfunction};
 use rustix::mm::{Advice, madvise};
 use std::ops::Range;
 use std::ptr::NonNull;
@@ -69,6 +69,15 @@ impl Memory {
     }
 }
 
+/// Returns the size of a contiguous buffer or GPU array in bytes, and whether it is in C order.
+#[pyfunction]
+pub fn memory_layout(buffer: &Bound<'_, PyAny>) -> PyResult<(usize, bool)> {
+    Ok(match Memory::from_object(buffer)? {
+        Memory::Host(memory) => (memory.bytes, memory.is_c_order),
+        Memory::Device(array) => (array.bytes(), array.is_c_order()),
+    })
+}
+
 /// A Python object reference that may be dropped on any thread.
 struct AnyThreadPyRef(Option<Py<PyAny>>);
 
@@ -77,6 +86,7 @@ pub struct PythonMemory {
     start: NonNull<u8>,
     bytes: usize,
     is_writable: bool,
+    is_c_order: bool,
     _owner: AnyThreadPyRef,
 }
 
@@ -108,6 +118,7 @@ impl PythonMemory {
             start: NonNull::dangling(),
             bytes: 0,
             is_writable: true,
+            is_c_order: true,
             _owner: AnyThreadPyRef(None),
         }
     }
@@ -128,6 +139,7 @@ impl PythonMemory {
             start: NonNull::new(buffer.buf_ptr().cast()).unwrap_or(NonNull::dangling()),
             bytes: buffer.len_bytes(),
             is_writable: !buffer.readonly(),
+            is_c_order: buffer.is_c_contiguous(),
             _owner: AnyThreadPyRef(Some(view.unbind())),
         };
         buffer.release(py);
@@ -167,6 +179,7 @@ impl PythonMemory {
             start: NonNull::new(start.cast()).unwrap_or(NonNull::dangling()),
             bytes: size,
             is_writable: true,
+            is_c_order: true,
             _owner: AnyThreadPyRef(Some(object.clone().unbind())),
         };
         Ok((

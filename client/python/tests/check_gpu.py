@@ -13,6 +13,7 @@ it, as in a virtual machine with Soft-RoCE:
 import argparse
 import ctypes
 import gc
+import json
 import os
 import random
 import sys
@@ -20,6 +21,7 @@ import weakref
 from pathlib import Path
 
 import harness
+import numpy as np
 from harness import check, eventually, raises
 
 harness.CHECKS.clear()
@@ -114,7 +116,7 @@ class Versioned(ctypes.Structure):
 
 
 class Tensor:
-    """The same, as PyTorch has them: 16 bits an element, two dimensions, and no interface but DLPack."""
+    """The same, as JAX has them: 16 bits an element, two dimensions, and no interface but DLPack."""
 
     capsules = ctypes.pythonapi.PyCapsule_New
     capsules.restype = ctypes.py_object
@@ -248,6 +250,25 @@ def tensors_come_by_dlpack(world):
 
 
 @check
+def safetensors_are_read_only_into_c_order(world):
+    client, data = next(iter(world.clients.values())), pattern(120)
+    header = json.dumps({"w": {"dtype": "F16", "shape": [3, 4, 5], "data_offsets": [0, 120]}}).encode()
+    client.put_object(BUCKET, "model", len(header).to_bytes(8, "little") + header + data)
+    fortran = Array(world.gpu, bytes(120), shape=(3, 4, 5), typestr="<f2", strides=(2, 6, 24))
+    with tenfour.safetensors.safe_open(client, BUCKET, "model") as model:
+        by_dlpack = Tensor(fortran, (3, 4, 5), (1, 3, 12))
+        on_host = memoryview(np.zeros((3, 4, 5), np.int16, "F"))
+        for target in fortran, by_dlpack, by_dlpack.__dlpack__(stream=None), Tensor(fortran, (3, 4, 5), (20, 1, 4)), on_host:
+            raises(BufferError, model.read_into, "w", target)
+        assert fortran.content() == bytes(120)
+        # The stride of a dimension of length 1 is arbitrary.
+        for shape, strides in ((3, 4, 5), (20, 5, 1)), ((3, 4, 5), None), ((1, 60), (1, 1)):
+            array = Array(world.gpu, bytes(120))
+            model.read_into("w", Tensor(array, shape, strides))
+            assert array.content() == data
+
+
+@check
 def what_is_no_memory_of_a_gpu_is_refused(world):
     client, array = next(iter(world.clients.values())), Array(world.gpu, bytes(10_000))
     host = ctypes.create_string_buffer(10_000)
@@ -290,6 +311,7 @@ if __name__ == "__main__":
     given = parser.parse_args()
     harness.package(given.native)
     import tenfour
+    import tenfour.safetensors
 
     tenfour.set_timeout_scale(given.timeout_scale)
     world = World(given)

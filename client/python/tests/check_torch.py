@@ -4,7 +4,9 @@
 """
 
 import contextlib
+import functools
 import io
+import itertools
 import json
 import logging
 import os
@@ -479,10 +481,11 @@ def quick_large_checkpoints_are_sent_in_place(client, address):
     tensor = torch.rand(18, 1 << 18)[1:]
     with (
         mock.patch.multiple("tenfour._tensor_upload", HOST_IN_PLACE_BYTES_MIN=10 << 20, PART_BYTES=5 << 20),
-        mock.patch("tenfour._tensor_upload.to_buffer", side_effect=lambda part: part) as parts,
+        mock.patch("tenfour._numpy.as_memory", wraps=tenfour._numpy.as_memory) as parts,
     ):
         save(client, "large", {"w": tensor})
-    assert [call.args[0].data_ptr() for call in parts.call_args_list[1:-1]] == [tensor[5].data_ptr(), tensor[10].data_ptr()]
+    tensor_parts = [call.args[0] for call in parts.call_args_list if torch.is_tensor(call.args[0])]
+    assert [part.data_ptr() for part in tensor_parts[1:]] == [tensor[5].data_ptr(), tensor[10].data_ptr()]
     assert tensor.untyped_storage().resizable()
     assert torch.equal(only_archive(client, "large"), tensor)
     assert torch.equal(load(client, "large", blank({"w": tensor}))["w"], tensor)
@@ -572,6 +575,45 @@ def quick_checkpoints_and_models_hand_over_device_memory(client, address):
         with tenfour.safetensors.open_model(client, "models", "llama", "pt", "cuda") as model:
             for name, tensor in model.get_tensors(slices=slices).items():
                 assert tensor.is_cuda and torch.equal(tensor.cpu(), weights[name][slices[name]])
+
+
+@check
+def quick_calls_treat_cpu_and_cuda_tensors_alike(client, address):
+    class Subclass(torch.Tensor):
+        pass
+
+    expected = torch.rand(4, 6).bfloat16()
+    header = json.dumps({"w": {"dtype": "BF16", "shape": [4, 6], "data_offsets": [0, 48]}}).encode()
+    client.put_object(BUCKET, "alike/model", len(header).to_bytes(8, "little") + header + bytes(expected.untyped_storage()))
+    client.put_object(BUCKET, "alike/raw", expected)
+    with simulated_cuda(), connected(address) as client:
+        handle = client.open(BUCKET, "alike/raw")
+        model = tenfour.safetensors.safe_open(client, BUCKET, "alike/model")
+        reads = [
+            lambda tensor: client.get_object_into(BUCKET, "alike/raw", tensor),
+            lambda tensor: client.get_each_into(BUCKET, [("alike/raw", tensor)]),
+            lambda tensor: handle.read_into(0, tensor),
+            lambda tensor: handle.read_each_into([(0, tensor)]),
+            lambda tensor: model.read_into("w", tensor),
+        ]
+        writes = [lambda tensor: client.put_object(BUCKET, "alike/copy", tensor), lambda tensor: client.put_many(BUCKET, {"alike/copy": tensor})]
+        for device in "cpu", "cuda":
+            empty = functools.partial(torch.empty, dtype=torch.bfloat16, device=device)
+            negated = torch._neg_view(empty(4, 6))
+            for view in empty(6, 4).T, empty(4, 12)[:, ::2], empty(1, 6).expand(4, 6), negated:
+                for call in reads + writes:
+                    harness.raises(BufferError, call, view)
+            for wrap in torch.nn.Parameter, lambda tensor: tensor.as_subclass(Subclass):
+                for read, write in zip(reads, itertools.cycle(writes)):
+                    tensor = empty(5, 6).copy_(torch.zeros(5, 6, dtype=torch.bfloat16))[1:]
+                    read(wrap(tensor))
+                    assert torch.equal(tensor.cpu(), expected)
+                    client.delete_object(BUCKET, "alike/copy")
+                    write(wrap(tensor))
+                    assert client.get_object(BUCKET, "alike/copy") == handle.read()
+        torch.cuda.current_stream.assert_called_with(tensor.device)
+        model.close()
+        handle.close()
 
 
 @check

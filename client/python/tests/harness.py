@@ -4,6 +4,7 @@ The package is put together in a temporary folder from its sources and the compi
 """
 
 import contextlib
+import functools
 import os
 import random
 import re
@@ -96,8 +97,9 @@ def compiled(source, library, *options):
     return into
 
 
+@functools.cache
 def cuda_driver():
-    """A driver for machines without a GPU."""
+    """A driver for machines without a GPU. A process must have only one, because the client keeps the first that it finds."""
     return compiled(SOURCES.parents[3] / "gpu" / "tests" / "driver" / "cuda.cpp", "libcuda.so")
 
 

@@ -19,6 +19,7 @@ def simulated_cuda():
     allocations = []
     copies_to_host = []
     host_empty = torch.empty
+    host_export = torch.Tensor.__dlpack__
     host = torch._C.TensorBase
 
     def is_cuda(tensor):
@@ -45,13 +46,20 @@ def simulated_cuda():
         assert getattr(driver, name)(*map(ctypes.c_uint64, (target.data_ptr(), source.data_ptr(), source.nbytes, 0))) == 0
         return target
 
+    def export_from_another_device(tensor, **options):
+        if is_cuda(tensor):
+            raise BufferError("Can't export tensors on a different CUDA device index")
+        return host_export(tensor, **options)
+
     methods = {
         "is_cuda": property(is_cuda),
         "is_cpu": property(lambda tensor: not is_cuda(tensor)),
         "copy_": copy,
+        "__dlpack__": export_from_another_device,
         "cpu": lambda tensor: copy(torch.empty_like(tensor), tensor) if is_cuda(tensor) else tensor,
         "to": lambda tensor, target: tensor if is_cuda(tensor) and target == "cuda" else host.to(tensor, target),
         "new_empty": lambda tensor, shape: empty(shape, dtype=tensor.dtype, device="cuda" if is_cuda(tensor) else "cpu"),
     }
-    with mock.patch.multiple(torch.Tensor, **methods), mock.patch("torch.empty", empty), mock.patch("torch.cuda.current_stream"):
+    current_stream = mock.Mock(return_value=mock.Mock(cuda_stream=0))
+    with mock.patch.multiple(torch.Tensor, **methods), mock.patch("torch.empty", empty), mock.patch("torch.cuda.current_stream", current_stream):
         yield copies_to_host

@@ -29,7 +29,7 @@ from ._archive import CAN_FRAME, HEAD_BYTES, ArchiveBuffer, RawTensor, find_raw_
 from ._client import Client
 from ._numpy import as_memory, mark_modified
 from ._tensor_upload import HOST_IN_PLACE_BYTES_MIN, TensorUploader
-from ._transfers import Job, alias_bytes, run_jobs, to_buffer, wait_for_stream
+from ._transfers import Job, alias_bytes, run_jobs, wait_for_stream
 from .errors import AccessDenied, NotFound, OutcomeUnknown
 
 __all__ = ["CheckpointReader", "CheckpointWriter"]
@@ -342,7 +342,7 @@ class CheckpointReader(_Checkpoint, dcp.StorageReader):  # type: ignore[misc, un
             if rows is not None:
                 # The client may be unable to use this kind of CUDA allocation.
                 with contextlib.suppress(BufferError):
-                    self._read_into(client, source, to_buffer(alias_bytes(rows)))
+                    self._read_into(client, source, alias_bytes(rows))
                     return [(item, rows)]
             rows = torch.empty(shape, dtype=tensor.dtype, device="cpu")
             self._read_into(client, source, rows)

@@ -15,6 +15,8 @@ import sys
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
+from ._tensors import tensor_memory
+
 if TYPE_CHECKING:
     from numpy import ndarray
 
@@ -66,15 +68,14 @@ def as_bytes(array: Any) -> Any:
 
 
 def as_memory(buffer: Any) -> Any:
-    """Returns a byte view of a CPU tensor, or of an array whose dtype the buffer protocol cannot describe. Returns any other buffer unchanged."""
+    """Returns a byte view of a tensor, or of an array whose dtype the buffer protocol cannot describe. Returns any other buffer unchanged."""
     # Plain numeric arrays skip the checks below, which take longer than a small one-sided read.
     if type(buffer) is getattr(sys.modules.get("numpy"), "ndarray", None):
         dtype = buffer.dtype
         if dtype.isbuiltin == 1 and dtype.kind in "biufc" and buffer.ndim and buffer.size:
             return buffer
-    tensor_class: Any = getattr(sys.modules.get("torch"), "Tensor", ())
-    if isinstance(buffer, tensor_class) and buffer.is_cpu:
-        return _tensor_as_bytes(buffer)
+    if callable(getattr(buffer, "is_contiguous", None)):
+        return tensor_memory(buffer)
     if hasattr(buffer, "__array_interface__"):
         np = numpy()
         reject_masked(buffer)
@@ -97,17 +98,6 @@ def mark_modified(tensor: Any) -> None:
     torch = sys.modules.get("torch")
     if torch is not None and isinstance(tensor, torch.Tensor) and not tensor.is_inference():
         torch.autograd.graph.increment_version(tensor)
-
-
-def _tensor_as_bytes(tensor: Any) -> Any:
-    torch = sys.modules["torch"]
-    tensor = tensor.detach()
-    if type(tensor) is not torch.Tensor or tensor.layout != torch.strided or tensor.is_quantized:
-        raise TypeError("only a plain, dense tensor can be used as a buffer")
-    if not tensor.is_contiguous() or tensor.is_conj() or tensor.is_neg():
-        raise BufferError("the tensor is not contiguous, or is a conjugated or negated view: pass tensor.resolve_conj().resolve_neg().contiguous()")
-    # NumPy lacks some of PyTorch's dtypes, such as bfloat16.
-    return tensor.as_strided((tensor.numel(),), (1,)).view(torch.uint8).numpy() if tensor.numel() else bytearray()
 
 
 def restore(metadata: Mapping[str, str], size: int) -> tuple[ndarray[Any, Any], Any]:

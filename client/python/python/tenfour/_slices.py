@@ -11,7 +11,7 @@ from typing import Any, TypeAlias
 
 from ._handle import ObjectHandle
 from ._numpy import numpy
-from ._transfers import Job, to_buffer
+from ._transfers import Job
 
 Index: TypeAlias = slice | EllipsisType | tuple[slice | EllipsisType, ...]
 
@@ -44,7 +44,7 @@ def plan_reads(handle: ObjectHandle, offset: int, shape: tuple[int, ...], ranges
     offset += ranges[0].start * row_bytes
     if selected_bytes == row_bytes:
         for start in range(0, len(target), READ_BYTES_MAX):
-            yield 0, partial(handle.read_into, offset + start, to_buffer(target[start : start + READ_BYTES_MAX]))
+            yield 0, partial(handle.read_into, offset + start, target[start : start + READ_BYTES_MAX])
         return
     step = 1 if row_bytes >= ROW_BYTES_MIN else BLOCK_BYTES // row_bytes
     for row in range(0, rows, step):

@@ -14,7 +14,7 @@ import torch  # type: ignore[import-not-found, unused-ignore]
 from ._archive import frame_tensor
 from ._client import Client
 from ._numpy import numpy
-from ._transfers import alias_bytes, to_buffer
+from ._transfers import alias_bytes
 from ._writer import PART_BYTES_MIN
 from .errors import Error
 
@@ -48,7 +48,7 @@ class TensorUploader:
 
     def _store(self, key: str, head: bytearray, data: torch.Tensor, tail: bytearray) -> None:
         if len(data) < (DEVICE_IN_PLACE_BYTES_MIN if data.is_cuda else HOST_IN_PLACE_BYTES_MIN):
-            self._client.put_object(self._bucket, key, to_buffer(self._join(head, data, tail)), etag="fast")
+            self._client.put_object(self._bucket, key, self._join(head, data, tail), etag="fast")
             return
         # The last of these parts takes the remainder, so that none is too small.
         starts = range(PART_BYTES_MIN, len(data) - PART_BYTES_MIN + 1, PART_BYTES)
@@ -57,7 +57,7 @@ class TensorUploader:
         upload = self._client.create_upload(self._bucket, key, etag="fast")
         try:
             for number, part in enumerate(parts, 1):
-                upload.put_part(number, to_buffer(part))
+                upload.put_part(number, part)
             upload.complete()
         except BaseException:
             with contextlib.suppress(Error):

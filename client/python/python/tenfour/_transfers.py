@@ -46,17 +46,3 @@ def alias_bytes(tensor: Any) -> Any:
     torch = sys.modules["torch"]
     data = tensor.view(-1).view(torch.uint8)
     return torch.from_dlpack(torch.to_dlpack(data)) if data.is_cpu else data
-
-
-def to_buffer(tensor: Any) -> Any:
-    """Returns a contiguous tensor in a form that any thread can pass to the client."""
-    return _CudaBytes(tensor) if getattr(tensor, "is_cuda", False) else tensor
-
-
-class _CudaBytes:
-    """PyTorch's own export, through DLPack, fails on a thread whose current device is not the tensor's."""
-
-    def __init__(self, tensor: Any) -> None:
-        self._tensor = tensor
-        # With version 2, the client waits for the default stream, on which jobs make their copies.
-        self.__cuda_array_interface__ = {"shape": (tensor.nbytes,), "typestr": "|u1", "data": (tensor.data_ptr(), False), "version": 2}

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from itertools import chain, islice
 from typing import Any, Literal, TypeAlias
 
-from . import _numpy
+from . import _native, _numpy
 from ._client import Client
 from ._handle import ObjectHandle
 from ._slices import Index, plan_reads, to_ranges
@@ -135,13 +135,23 @@ class SafetensorsFile:
             tensor = _numpy.numpy().empty(shape, _numpy_dtype(dtype_name))
         if 0 in shape:
             return tensor, ()
-        target = _numpy.as_memory(tensor.view(-1).view(torch.uint8)) if self._uses_torch else _numpy.as_bytes(tensor)
+        if self._uses_torch:
+            target = tensor.view(-1).view(torch.uint8)
+            target = target.numpy() if target.is_cpu else target
+        else:
+            target = _numpy.as_bytes(tensor)
         return tensor, plan_reads(self.handle, info.offset, (*info.shape, tensor.itemsize), [*ranges, range(tensor.itemsize)], target)
 
     def read_into(self, name: str, buffer: Any) -> None:
-        """Reads a tensor into an existing array or GPU array of its dtype and shape, or its bytes into a buffer or flat ``uint8`` array of its size."""
+        """Reads a tensor into an existing array or GPU array of its dtype and shape, or its bytes into a buffer or flat ``uint8`` array of its size.
+
+        Raises ``BufferError`` unless the memory is contiguous in C order, as the file's data is. A transposed tensor is not.
+        """
         info = self.info(name)
-        buffer_bytes = buffer.nbytes if hasattr(buffer, "nbytes") else memoryview(buffer).nbytes
+        buffer_bytes, is_c_order = _native.memory_layout(_numpy.as_memory(buffer))
+        # `as_memory` flattens some NumPy arrays, which hides their order.
+        if not (is_c_order and getattr(getattr(buffer, "flags", None), "c_contiguous", True)):
+            raise BufferError(f"tensor {name!r} is stored in C order, but the array is not C-contiguous")
         if buffer_bytes != info.size:
             raise ValueError(f"tensor {name!r} has {info.size} bytes, but the buffer has {buffer_bytes}")
         if hasattr(buffer, "dtype"):
@@ -151,8 +161,6 @@ class SafetensorsFile:
                     raise TypeError(f"tensor {name!r} has the dtype {info.dtype}, but the array has {dtype_name}")
                 if shape != info.shape:
                     raise ValueError(f"tensor {name!r} has the shape {info.shape}, but the array has {shape}")
-        if len(info.shape) > 1 and hasattr(buffer, "flags") and not buffer.flags.c_contiguous:
-            raise BufferError(f"tensor {name!r} is stored in C order, but the array is not C-contiguous")
         self.handle.read_into(info.offset, buffer)
 
     def close(self) -> None:

@@ -55,6 +55,7 @@ pub struct CudaArray {
     address: u64,
     bytes: usize,
     is_writable: bool,
+    is_c_order: bool,
     producer_stream: Option<u64>,
     _owner: AnyThreadPyRef,
 }
@@ -80,6 +81,10 @@ unsafe impl CudaMemory for CudaArray {
 }
 
 impl CudaArray {
+    pub fn is_c_order(&self) -> bool {
+        self.is_c_order
+    }
+
     /// Wraps a contiguous CUDA array or a DLPack capsule. Returns `None` if `object` is neither a
     /// capsule nor a CUDA array.
     pub fn from_object(object: &Bound<'_, PyAny>) -> PyResult<Option<Self>> {
@@ -156,11 +161,12 @@ impl CudaArray {
         let strides =
             (!tensor.strides.is_null()).then(|| read_per_dimension_values(tensor.strides));
         let element_bits = usize::from(tensor.bits_per_lane) * usize::from(tensor.lane_count);
+        let layout = contiguous_layout(&shape, strides.as_deref(), 1)?;
         Ok(Some(Self {
             address: tensor.data + tensor.byte_offset,
-            bytes: (contiguous_element_count(&shape, strides.as_deref(), 1)? * element_bits)
-                .div_ceil(8),
+            bytes: (layout.element_count * element_bits).div_ceil(8),
             is_writable,
+            is_c_order: layout.is_c_order,
             producer_stream: Some(DEFAULT_STREAM),
             _owner: AnyThreadPyRef(Some(object.clone().unbind())),
         }))
@@ -202,11 +208,12 @@ impl CudaArray {
         let stream = optional_item("stream")?
             .map(|stream| stream.extract::<u64>())
             .transpose()?;
+        let layout = contiguous_layout(&shape, strides.as_deref(), element_bytes as i64)?;
         Ok(Self {
             address,
-            bytes: contiguous_element_count(&shape, strides.as_deref(), element_bytes as i64)?
-                * element_bytes,
+            bytes: layout.element_count * element_bytes,
             is_writable: !is_read_only,
+            is_c_order: layout.is_c_order,
             producer_stream: if has_stream_field {
                 stream
             } else {
@@ -233,15 +240,20 @@ fn export_dlpack<'py>(object: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>>
     }
 }
 
-/// Returns the number of elements. Fails unless the array is contiguous in C or Fortran order.
+struct Layout {
+    element_count: usize,
+    is_c_order: bool,
+}
+
+/// Fails unless the array is contiguous in C or Fortran order.
 ///
 /// `element_stride` is the stride between adjacent elements. It is 1 if `strides` counts elements,
 /// or the element size if `strides` counts bytes.
-fn contiguous_element_count(
+fn contiguous_layout(
     shape: &[i64],
     strides: Option<&[i64]>,
     element_stride: i64,
-) -> PyResult<usize> {
+) -> PyResult<Layout> {
     let element_count = shape
         .iter()
         .try_fold(1_i64, |count, length| count.checked_mul(*length));
@@ -249,18 +261,21 @@ fn contiguous_element_count(
     let element_count = element_count.ok_or_else(|| {
         PyTypeError::new_err(format!("the GPU array has an invalid shape: {shape:?}"))
     })?;
-    let is_contiguous = strides.is_none_or(|strides| {
-        let lengths_and_strides = || shape.iter().zip(strides);
-        is_densely_packed(lengths_and_strides().rev(), element_stride)
-            || is_densely_packed(lengths_and_strides(), element_stride)
-    });
+    let is_c_order = strides
+        .is_none_or(|strides| is_densely_packed(shape.iter().zip(strides).rev(), element_stride));
+    let is_contiguous = is_c_order
+        || strides
+            .is_some_and(|strides| is_densely_packed(shape.iter().zip(strides), element_stride));
     if element_count > 0 && !is_contiguous {
         return Err(PyBufferError::new_err(
             "the array is not contiguous: make a contiguous copy (for example, tensor.contiguous() or \
              cupy.ascontiguousarray(array))",
         ));
     }
-    Ok(element_count)
+    Ok(Layout {
+        element_count,
+        is_c_order,
+    })
 }
 
 /// Returns whether the dimensions, given innermost first, have no gaps between them.
