@@ -20,7 +20,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tenfour_rdma::notices;
 use tenfour_rdma::{
     AdvertisedEndpoint, ClusterKey, Connection, Domain, DomainConfig, Endpoint, ForeignConfig,
-    ForeignDomain, IncomingConnection, Listener, Pool, Provider, Tunables,
+    ForeignPorts, IncomingConnection, Listener, Pool, Provider, Tunables,
     all_and_optional_providers,
 };
 use tenfour_types::direct::{DC_WRITE_TIMEOUT, DirectReadSupport, DirectReadTicket, NodeAdmission};
@@ -64,7 +64,7 @@ pub(super) struct DirectReadClients {
     pub(super) advertised_support: DirectReadSupport,
     /// RDMA resources for direct reads over the dynamically connected (DC) transport. `None` if
     /// that transport is disabled.
-    pub(super) dc_domain: Option<ForeignDomain>,
+    pub(super) dc_domain: Option<ForeignPorts>,
     /// The buffer pool and transports of the client listeners. `None` if there are no listeners.
     listener_domain: Option<Domain>,
     node_id: NodeId,
@@ -297,25 +297,25 @@ impl DirectReadClients {
     }
 }
 
-/// Opens the RDMA device for direct reads over the dynamically connected (DC) transport. Returns
-/// `None` if that transport is disabled. Uses the device of the first `verbs` listener, if there is
-/// one.
+/// Opens the RDMA ports for direct reads over the dynamically connected (DC) transport, preferring
+/// those of the `verbs` listeners. Returns `None` if that transport is disabled.
 fn open_dc_domain(
     config: &NodeConfig,
     endpoints: &[Endpoint],
-) -> Result<Option<ForeignDomain>, StartError> {
+) -> Result<Option<ForeignPorts>, StartError> {
     if config.client_dc_bytes == 0 {
         return Ok(None);
     }
     let is_verbs = |endpoint: &&Endpoint| endpoint.provider() == Provider::Verbs;
-    let domain = ForeignDomain::open(ForeignConfig {
+    let addresses = endpoints.iter().filter(is_verbs).filter_map(Endpoint::ip);
+    let ports_config = ForeignConfig {
         name: format!("node-{}-tokens", config.node.0),
         pool_bytes: config.client_dc_bytes,
-        address: endpoints.iter().filter(is_verbs).find_map(Endpoint::ip),
+        address: None,
         tunables: Tunables {
             operation_timeout: DC_WRITE_TIMEOUT,
             ..config.tunables.clone()
         },
-    })?;
-    Ok(Some(domain))
+    };
+    Ok(Some(ForeignPorts::open(ports_config, addresses.collect())?))
 }

@@ -53,7 +53,7 @@ use tenfour_ops::direct::ClientRoute;
 use tenfour_ops::rejection::{Rejection, slow_down_with_reason};
 use tenfour_ops::transfer::BodyStream;
 use tenfour_rdma::{
-    DcTarget, ForeignConfig, ForeignDomain, ForeignError, PeerAccess, Pool, Provider,
+    DcTarget, ForeignConfig, ForeignError, ForeignPorts, PeerAccess, Pool, Provider,
     QueuePairAddress, Tunables,
 };
 use tenfour_types::Scaled;
@@ -68,8 +68,6 @@ use thiserror::Error;
 const CONNECTIONS_PER_USER_MAX: usize = 256;
 /// Delay between a failure to open the RDMA device and the next attempt.
 const REOPEN_INTERVAL: Duration = Duration::from_secs(10);
-/// Interval between checks that an open device still exists.
-const DEVICE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// cuObject's default DC access key (its `rdma_dc_key` option).
 const DEFAULT_DC_KEY: u64 = 0xffee_ddcc;
 
@@ -79,9 +77,10 @@ pub struct TokenConfig {
     /// Total registered memory for clients, in bytes. The default is 0, which disables these
     /// transfers.
     pub memory_bytes: usize,
-    /// The IP address at which clients reach the RDMA device. By default, the first usable device
-    /// and address are used.
+    /// Restricts transfers to the RDMA port that has this address. By default, all ports are used.
     pub address: Option<IpAddr>,
+    /// The addresses of the ports that win where several could serve a client.
+    pub preferred_addresses: Vec<IpAddr>,
     /// The key that the gateway needs to access clients' DC targets. It must be configured, because
     /// descriptors do not include it. Defaults to cuObject's default key.
     pub dc_key: u64,
@@ -105,6 +104,7 @@ impl Default for TokenConfig {
         Self {
             memory_bytes: 0,
             address: None,
+            preferred_addresses: Vec::new(),
             dc_key: DEFAULT_DC_KEY,
             idle_timeout: Duration::from_secs(300),
             ready_timeout: Duration::from_secs(10),
@@ -203,13 +203,12 @@ pub struct TokenService {
 enum DeviceState {
     Closed,
     Failed(Instant, String),
-    /// The open device, and the time of the last check that it still exists.
-    Open(Arc<OpenDevice>, Instant),
+    Open(Arc<OpenDevice>),
 }
 
-/// An open device, and its per-user limits.
+/// The host's RDMA ports, and the per-user limits that they share.
 struct OpenDevice {
-    domain: ForeignDomain,
+    ports: ForeignPorts,
     users: ConnectedUsers,
 }
 
@@ -262,22 +261,8 @@ impl TokenService {
             return Err(TransferError::NotSupported(reason));
         }
         let mut device_state = self.device_state.lock().await;
-        // Check that the open device still exists. When a NIC recovers from a fault, the kernel
-        // removes its device and creates a new one.
-        if let DeviceState::Open(open_device, checked_at) = &mut *device_state
-            && checked_at.elapsed() >= DEVICE_CHECK_INTERVAL
-        {
-            *checked_at = Instant::now();
-            if open_device.domain.is_device_removed() {
-                tracing::warn!(
-                    "the RDMA device that transfers the bodies of HTTP requests (RDMA tokens) was \
-                     removed"
-                );
-                *device_state = DeviceState::Closed;
-            }
-        }
         match &*device_state {
-            DeviceState::Open(open_device, _) => return Ok(open_device.clone()),
+            DeviceState::Open(open_device) => return Ok(open_device.clone()),
             DeviceState::Failed(failed_at, reason) if failed_at.elapsed() < REOPEN_INTERVAL => {
                 return Err(TransferError::NotSupported(reason.clone()));
             }
@@ -289,16 +274,18 @@ impl TokenService {
             address: self.config.address,
             tunables: self.config.tunables.clone(),
         };
+        let preferred_addresses = self.config.preferred_addresses.clone();
         // Registering memory is slow, so keep it off the async runtime.
-        let open_task = tokio::task::spawn_blocking(|| ForeignDomain::open(domain_config));
+        let open_task =
+            tokio::task::spawn_blocking(|| ForeignPorts::open(domain_config, preferred_addresses));
         let open_result = open_task.await.map_err(|error| error.to_string());
         match open_result.and_then(|open_result| open_result.map_err(|error| error.to_string())) {
-            Ok(domain) => {
-                *self.pool.lock() = Some(domain.pool().clone());
+            Ok(ports) => {
+                *self.pool.lock() = Some(ports.pool().clone());
                 let users =
-                    ConnectedUsers::new(user_share_units(domain.pool()), CONNECTIONS_PER_USER_MAX);
-                let open_device = Arc::new(OpenDevice { domain, users });
-                *device_state = DeviceState::Open(open_device.clone(), Instant::now());
+                    ConnectedUsers::new(user_share_units(ports.pool()), CONNECTIONS_PER_USER_MAX);
+                let open_device = Arc::new(OpenDevice { ports, users });
+                *device_state = DeviceState::Open(open_device.clone());
                 Ok(open_device)
             }
             Err(error) => {
@@ -328,8 +315,13 @@ impl TokenService {
         let user_connection = open_device.register_connection(owner)?;
         let session_permit = self.sessions.acquire_permit()?;
         let queue_pair = open_device
-            .domain
-            .create_queue_pair(PeerAccess::None, Some(&request.queue_pair.gid))?;
+            .ports
+            .create_queue_pair(
+                PeerAccess::None,
+                &request.queue_pair.gid,
+                request.queue_pair.lid,
+            )
+            .await?;
         queue_pair
             .connect(to_peer_address(
                 &request.queue_pair,
@@ -396,7 +388,7 @@ impl TokenService {
             gid,
             lid,
         };
-        let queue_pair = open_device.domain.connect_dc_target(&dc_target).await.map_err(|error| match error {
+        let queue_pair = open_device.ports.connect_dc_target(&dc_target).await.map_err(|error| match error {
             // The client may be on a network that this device cannot reach.
             ForeignError::NotSupported(_) | ForeignError::Peer(_) => TransferError::NotSupported(format!(
                 "This gateway's RDMA device cannot reach the dynamically connected (DC) target in \
@@ -522,7 +514,7 @@ impl OpenDevice {
 
     fn new_allocator(&self, user_connection: &UserConnection) -> ClientAllocator {
         ClientAllocator::new(
-            self.domain.pool().clone(),
+            self.ports.pool().clone(),
             Some(user_connection.memory_permits.clone()),
         )
     }

@@ -39,7 +39,7 @@ impl TokenService {
         prepare_request: PrepareRequest,
     ) -> Result<ConnectResponse, TransferError> {
         let device = self.get_or_open_device().await?;
-        let max_bytes = user_share_bytes(device.domain.pool()) as u64;
+        let max_bytes = user_share_bytes(device.ports.pool()) as u64;
         if prepare_request.op == TransferDirection::Put && prepare_request.bytes > max_bytes {
             return Err(TransferError::TooLarge { max_bytes });
         }
@@ -51,9 +51,11 @@ impl TokenService {
         } else {
             PeerAccess::None
         };
+        let peer = &prepare_request.queue_pair;
         let queue_pair = device
-            .domain
-            .create_queue_pair(peer_access, Some(&prepare_request.queue_pair.gid))?;
+            .ports
+            .create_queue_pair(peer_access, &peer.gid, peer.lid)
+            .await?;
         let local_address = queue_pair.local_address();
         let mut staging_buffer = None;
         let mut token = queue_pair_token(&local_address);

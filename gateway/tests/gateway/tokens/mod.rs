@@ -7,6 +7,7 @@
 //! `tools/with-rxe -- target/release/deps/gateway-… --ignored tokens::verbs::`
 
 mod dynamic;
+mod ports;
 mod rejected;
 mod verbs;
 

@@ -59,7 +59,7 @@ fn init_time_scale() -> u32 {
     })
 }
 
-async fn with_timeout<F: Future>(future: F) -> F::Output {
+pub(super) async fn with_timeout<F: Future>(future: F) -> F::Output {
     timeout(TEST_TIMEOUT * init_time_scale(), future)
         .await
         .expect(TIMEOUT_MESSAGE)
@@ -75,7 +75,7 @@ async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
     panic!("timed out waiting for: {description}");
 }
 
-fn base_token_config() -> TokenConfig {
+pub(super) fn base_token_config() -> TokenConfig {
     init_time_scale();
     TokenConfig {
         memory_bytes: 64 << 20,
@@ -83,7 +83,7 @@ fn base_token_config() -> TokenConfig {
     }
 }
 
-async fn start(token_config: TokenConfig) -> ModelServer {
+pub(super) async fn start(token_config: TokenConfig) -> ModelServer {
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
     model.add_user(BOB.0, BOB.1, false);
@@ -107,7 +107,7 @@ fn open_client(address: SocketAddr, credentials: (&str, &str), pool_bytes: usize
     TokenClient::open(config).unwrap()
 }
 
-async fn copy_to_registered_buffer(client: &TokenClient, bytes: &[u8]) -> Frozen {
+pub(super) async fn copy_to_registered_buffer(client: &TokenClient, bytes: &[u8]) -> Frozen {
     let mut buffer = client.buffer(bytes.len()).await.unwrap();
     buffer.copy_from_slice(bytes);
     buffer.freeze()

@@ -9,6 +9,8 @@
 //! completion channel. The *completion task* waits on that channel, and passes each event to the
 //! `Link` that it concerns.
 //!
+//! [`ports`] serves clients on all ports of the host, with a domain for each.
+//!
 //! The [`port`] module selects a queue pair's source address (GID). The [`queue_pair`] module moves
 //! the queue pair to the ready-to-send state.
 //!
@@ -26,10 +28,13 @@ mod initiator_pool;
 mod link;
 mod mlx5;
 mod port;
+mod port_choice;
+mod ports;
 mod queue_pair;
 mod target;
 mod transport;
 
+pub use ports::ForeignPorts;
 pub use target::LocalDcTarget;
 
 use super::cm::device_port_for;
@@ -95,21 +100,24 @@ impl ForeignDomain {
     /// with the device.
     pub fn open(config: ForeignConfig) -> Result<Self, OpenError> {
         available()?;
-        let pool_bytes = config.pool_bytes;
-        let device_error = |source| OpenError::Device {
-            bytes: pool_bytes,
-            source,
-        };
-        let (device, port) = find_device(&config).map_err(device_error)?;
-        let pool = Pool::create_preferring_hugetlb(
-            &format!("tenfour-{}", config.name),
-            pool_bytes,
-            device_numa_node(&device.name()),
-        )
-        .map_err(|source| OpenError::Memory {
-            bytes: pool_bytes,
+        let (device, port) = find_device(&config).map_err(|source| OpenError::Device {
+            bytes: config.pool_bytes,
             source,
         })?;
+        let pool = create_pool(&config, &device)?;
+        Self::open_on(&config, device, port, pool)
+    }
+
+    fn open_on(
+        config: &ForeignConfig,
+        device: OpenDevice,
+        port: Port,
+        pool: Pool,
+    ) -> Result<Self, OpenError> {
+        let device_error = |source| OpenError::Device {
+            bytes: config.pool_bytes,
+            source,
+        };
         let protection_domain =
             Arc::new(ProtectionDomain::allocate(&device).map_err(device_error)?);
         let pool_base = pool.mapping().base_address().as_ptr();
@@ -154,12 +162,6 @@ impl ForeignDomain {
 
     pub fn pool(&self) -> &Pool {
         &self.0.pool
-    }
-
-    /// Returns whether the device has been removed from the host. If so, this `ForeignDomain` is
-    /// unusable, but a newly opened one may work.
-    pub fn is_device_removed(&self) -> bool {
-        self.0.device.query_attributes().is_err()
     }
 
     /// Creates an unconnected queue pair. If `peer_gid` is given, the source GID is chosen from the
@@ -271,6 +273,19 @@ impl fmt::Debug for ForeignDomain {
             self.0.pool
         )
     }
+}
+
+/// Creates the memory pool on the device's NUMA node.
+fn create_pool(config: &ForeignConfig, device: &OpenDevice) -> Result<Pool, OpenError> {
+    Pool::create_preferring_hugetlb(
+        &format!("tenfour-{}", config.name),
+        config.pool_bytes,
+        device_numa_node(&device.name()),
+    )
+    .map_err(|source| OpenError::Memory {
+        bytes: config.pool_bytes,
+        source,
+    })
 }
 
 /// Returns the device and port that have the configured address. If no address is configured,

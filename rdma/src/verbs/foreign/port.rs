@@ -25,7 +25,7 @@ const GID_TABLE_ENTRIES_MAX: i32 = 256;
 const LINK_LAYER_ETHERNET: u8 = 2;
 
 /// A port that queue pairs can use.
-#[derive(Debug)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Port {
     pub(super) number: u8,
     pub(super) lid: u16,
@@ -104,6 +104,12 @@ impl Port {
             gids,
             preferred_gid: None,
         }
+    }
+
+    /// Returns the subnet prefix of an InfiniBand port, or `None` on Ethernet.
+    pub(super) fn infiniband_prefix(&self) -> Option<[u8; 8]> {
+        let gid = self.gids.first().filter(|_| !self.is_ethernet)?;
+        gid.bytes.first_chunk().copied()
     }
 
     /// Selects the source GID for `peer_gid`, which is `None` if the peer is not known yet.
