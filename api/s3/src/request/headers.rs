@@ -1,5 +1,5 @@
-//! Extracts the request headers that are stored with an object, and re-exports the check for
-//! unsupported headers.
+//! Extracts the request headers that are stored with an object, recognizes the names of RDMA
+//! headers, and re-exports the check for unsupported headers.
 
 pub use super::unsupported::{check_append_headers, check_headers as reject_unsupported};
 use crate::errors::{self, Rejection};
@@ -21,6 +21,17 @@ pub fn extract_stored_headers(headers: &HeaderMap) -> Result<Headers, Rejection>
     }
     validate(&headers_to_store)?;
     Ok(headers_to_store)
+}
+
+/// Whether a word of a header's or query parameter's name starts or ends with `rdma`, as in
+/// `x-scal-rdma` and `x-s3rdma-key`, but not in `x-forwardmap`.
+pub fn has_rdma_word(name: &str) -> bool {
+    let is_rdma = |letters: Option<&[u8; 4]>| {
+        letters.is_some_and(|letters| letters.eq_ignore_ascii_case(b"rdma"))
+    };
+    name.as_bytes()
+        .split(|byte| !byte.is_ascii_alphabetic())
+        .any(|word| is_rdma(word.first_chunk()) || is_rdma(word.last_chunk()))
 }
 
 /// Returns a header's values for use in authorization, joined as they would be stored with the

@@ -4,6 +4,7 @@
 //! subresources that it does not know, and routes such a request to the object or bucket itself.
 //! For example, a DELETE with the unknown subresource `?annotation` would delete the whole object.
 
+use super::headers::has_rdma_word;
 use crate::errors;
 use crate::query::Query;
 use s3s::S3ErrorCode;
@@ -106,11 +107,13 @@ pub fn reject_unknown_subresource(
     }
 }
 
-/// Whether `name` is an `x-rdma-*` parameter. Only `x-amz-*` query parameters are treated as
+/// Whether `name` is a vendor's RDMA parameter. Only `x-amz-*` query parameters are treated as
 /// headers. This one must be rejected, or its RDMA descriptor would be silently ignored.
 fn is_rdma_parameter(name: &str) -> bool {
-    name.get(..7)
-        .is_some_and(|prefix| prefix.eq_ignore_ascii_case("x-rdma-"))
+    let is_hoisted = name
+        .get(..6)
+        .is_some_and(|prefix| prefix.eq_ignore_ascii_case("x-amz-"));
+    has_rdma_word(name) && !is_hoisted
 }
 
 /// Whether two names match, ignoring case and punctuation. With `allow_typos`, the names may

@@ -441,7 +441,7 @@ fn redact_secrets(url: &str, loggable_access_key: Option<&str>) -> String {
             "signature",
             "security-token",
             "webidentitytoken",
-            "rdma-token",
+            "rdma",
             "customer-key",
             "x-amz-credential",
             "awsaccesskeyid",

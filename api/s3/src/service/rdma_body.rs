@@ -12,6 +12,7 @@ use super::operations::{Operations, extract_requester, map_write_error, open_bod
 use crate::body::expected::ExpectedDigests;
 use crate::body::payload::{Framing, RawBody};
 use crate::errors::{self, Rejection};
+use crate::request::headers::has_rdma_word;
 use crate::request::normalize::canonical_headers;
 use crate::request::signature::RDMA_INFO_HEADER;
 use crate::response::headers::{self, TRANSPORT_HEADER, transport_value_for_protocol};
@@ -30,8 +31,8 @@ use tenfour_ops::requester::AccessRequest;
 use tenfour_ops::transfer::{BodyStream, PutResult, WriteDestination};
 use tenfour_ops::transport::TransportSet;
 use tenfour_types::ChecksumKind;
-use tenfour_types::rdma_token::Token;
 use tenfour_types::rdma_token::headers::{BYTES_TRANSFERRED, REPLY, TOKEN};
+use tenfour_types::rdma_token::{DcDescriptor, Token};
 
 /// Response header that explains why a body was transferred over HTTP although the request had an
 /// RDMA descriptor.
@@ -75,16 +76,28 @@ pub(super) fn requested_body_transport(headers: &HeaderMap) -> Result<BodyTransp
 /// They ignore the `x-amz-rdma-reply` response header, and treat any successful response as a
 /// completed RDMA transfer.
 fn find_vendor_descriptor(headers: &HeaderMap) -> Option<(&HeaderName, &HeaderValue)> {
-    let is_rdma_header = |name: &str| {
-        name == DELL_DESCRIPTOR_HEADER
-            || name.contains("-rdma-") && !name.starts_with(USER_METADATA_PREFIX)
+    let find_header = |wanted: &str| headers.iter().find(|(name, _)| name.as_str() == wanted);
+    let first_descriptor = headers
+        .iter()
+        .find(|(name, value)| is_vendor_descriptor(name.as_str(), value))?;
+    find_header(RDMA_INFO_HEADER)
+        .or_else(|| find_header(DELL_DESCRIPTOR_HEADER))
+        .or(Some(first_descriptor))
+}
+
+/// Vendors name their headers freely, so either the name or a value in cuObject's format suffices.
+/// Users also name their metadata freely, so it needs both.
+fn is_vendor_descriptor(name: &str, value: &HeaderValue) -> bool {
+    let has_descriptor_value = || {
+        value
+            .to_str()
+            .is_ok_and(|text| text.parse::<DcDescriptor>().is_ok())
     };
-    let rdma_info_header = headers.iter().find(|(name, _)| *name == RDMA_INFO_HEADER);
-    rdma_info_header.or_else(|| {
-        headers
-            .iter()
-            .find(|(name, _)| is_rdma_header(name.as_str()))
-    })
+    if name.starts_with(USER_METADATA_PREFIX) {
+        name == DELL_DESCRIPTOR_HEADER || has_rdma_word(name) && has_descriptor_value()
+    } else {
+        has_rdma_word(name) || has_descriptor_value()
+    }
 }
 
 fn parse_descriptor(value: &HeaderValue) -> Result<BodyTransport, Rejection> {

@@ -106,6 +106,63 @@ async fn unservable_put_is_501_and_stores_nothing() {
 }
 
 #[tokio::test]
+async fn descriptor_in_unknown_header_never_empties_an_object() {
+    let server = start_server().await;
+    let put_request = |path: &str| TestRequest::new("PUT", path, ALICE);
+    let empty_put = |path: &str| put_request(path).header("content-length", "0");
+    send_ok(put_request("/photos/old").body("old"), &server).await;
+    let upload_id = create_upload(&server, "/photos/parts").await;
+    let part_path = format!("/photos/parts?partNumber=1&uploadId={upload_id}");
+    for (name, value) in [
+        ("x-acme-rdma", "opaque"),
+        ("rdma", "opaque"),
+        ("rdma-buffer", ""),
+        ("x-amz-rdma", "opaque"),
+        ("x-acme-s3rdma-key", "opaque"),
+        ("x-acme-rdmav2", "opaque"),
+        ("x_acme_rdma_info", "opaque"),
+        ("x-acme-gpu-buffer", DC_TOKEN),
+        ("x-amz-meta-acme-rdma", DC_TOKEN),
+    ] {
+        for request in [
+            empty_put("/photos/old"),
+            empty_put(&part_path),
+            TestRequest::new("GET", "/photos/old", ALICE),
+        ] {
+            let response = request.header(name, value).send(server.address).await;
+            assert_eq!(
+                status_error_and_reply(&response),
+                (501, "RDMANotSupported".into(), Some("501")),
+                "{name}"
+            );
+        }
+    }
+    for name in ["x-acme-rdma", "RDMA-Token", "x-amz-rdma"] {
+        let request = empty_put(&format!("/photos/old?{name}=opaque"));
+        assert_eq!(request.send(server.address).await.status, 501, "{name}");
+    }
+    assert_eq!(
+        read_over_http(&server, "/photos/old").await.unwrap(),
+        b"old"
+    );
+
+    let request_with_body = put_request("/photos/old").body("new");
+    send_ok(request_with_body.header("x-acme-rdma", DC_TOKEN), &server).await;
+    assert_eq!(
+        read_over_http(&server, "/photos/old").await.unwrap(),
+        b"new"
+    );
+    for (name, value) in [
+        ("x-forwardmap", "on"),
+        ("x-amz-meta-rdma", "enabled"),
+        ("x-amz-meta-sample", DC_TOKEN),
+    ] {
+        send_ok(empty_put("/photos/empty").header(name, value), &server).await;
+    }
+    server.stop().await;
+}
+
+#[tokio::test]
 async fn malformed_token_is_400_for_put_upload_part_and_get() {
     let server = start_server().await;
     send_ok(
