@@ -60,7 +60,18 @@ pub fn check_links(
     }
     let has_active_port = ports.iter().any(|port| port.is_active);
     for port in ports {
-        if port.is_active {
+        if port.kind == Kind::Iwarp {
+            let text = format!(
+                "{} is an iWARP port, which is not supported: switch the card to RoCE v2 if it has \
+                 that mode",
+                port.name()
+            );
+            let has_other_port = ports.iter().any(|other| other.kind != Kind::Iwarp);
+            findings.push(match has_other_port {
+                true => Finding::warning(TOPIC, text),
+                false => Finding::fatal(TOPIC, text),
+            });
+        } else if port.is_active {
             findings.extend(check_active_port(host_root, port));
         } else {
             findings.push(check_inactive_port(host_root, port, has_active_port));
@@ -371,6 +382,20 @@ mod tests {
             findings.len() > 2 && findings.iter().all(is_ok),
             "{findings:#?}"
         );
+    }
+
+    #[test]
+    fn iwarp_card_is_fatal_only_if_rdma_is_required() {
+        for (needs_rdma, severity) in [(false, Severity::Warning), (true, Severity::Fatal)] {
+            let host_config = HostConfig {
+                needs_rdma,
+                ..HostConfig::default()
+            };
+            let node_type = ("sys/class/infiniband/mlx5_0/node_type", "4: RNIC");
+            let findings = run_checks(&[node_type], &host_config);
+            let finding = find_by_prefix(&findings, "mlx5_0 (eth1) is an iWARP port");
+            assert_eq!(finding.severity, severity);
+        }
     }
 
     #[test]

@@ -73,8 +73,8 @@ pub(crate) enum FanoutError {
     /// Too many disks are full. The message names them.
     #[error("{0}")]
     Full(String),
-    /// The stripe cannot keep the spread rule. Its data may still be stored in new stripes, whose
-    /// shape [`write_shape`] returns.
+    /// The stripe cannot keep the spread rule, or lost its connections. Its data may still be
+    /// stored in new stripes, whose shape [`write_shape`] returns.
     #[error("{0}")]
     NeedsRewrite(String),
 }
@@ -232,6 +232,7 @@ pub(crate) async fn write_stripe_shards_for_flow(
         standby_copies: std::array::from_fn(|_| None),
         shards_to_send: VecDeque::new(),
         failed_disks: Vec::new(),
+        has_lost_connection: false,
         shards_awaiting_new_map: Vec::new(),
         shards_to_retry_on_home_disk: Vec::new(),
         transports: TransportSet::default(),
@@ -302,6 +303,8 @@ struct Fanout<'a> {
     shards_to_send: VecDeque<ShardIndex>,
     /// Disks that failed to store a shard of this stripe.
     failed_disks: Vec<DiskId>,
+    /// Whether a disk failed only because the connection to its node broke.
+    has_lost_connection: bool,
     /// Shards that were rejected because `map` is stale, and are waiting for a newer one.
     shards_awaiting_new_map: Vec<ShardIndex>,
     /// Shards whose next attempt goes to their home disk rather than a substitute. This happens,
@@ -473,6 +476,7 @@ impl<'a> Fanout<'a> {
                     "failed to store a shard"
                 );
                 self.failed_disks.push(disk_id);
+                self.has_lost_connection |= failure == NodeError::Disconnected;
                 if let NodeError::Rejected(error) = failure {
                     if error == ShardError::DiskFull {
                         increment(&self.gateway_state.disk_full_rejections);

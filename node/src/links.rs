@@ -12,7 +12,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::links::{LinkReport, REPORT_INTERVAL, Reporter};
 use tenfour_placement::{ClusterMap, NodeState};
-use tenfour_rdma::Domain;
+use tenfour_rdma::{Domain, Provider};
 use tenfour_types::level::LINK_PROBES_LEVEL;
 use tenfour_types::shard_service::{Hello, ToNode};
 use tenfour_types::{NodeId, Scaled};
@@ -24,6 +24,8 @@ const ROUNDS_PER_WINDOW: usize = 30;
 const FAILED_NODES_MAX: usize = 32;
 /// Timeout of a probe, including the connection attempt.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Added to it with RDMA, whose paths may have to fail before the probe reaches the node over TCP.
+const RDMA_FALLBACK_TIMEOUT: Duration = Duration::from_secs(5);
 /// A node is reported after this many failed probes in a row.
 const FAILURES_MAX: u32 = 2;
 /// Probes use no registered memory, so the pool is as small as possible.
@@ -58,6 +60,10 @@ async fn probe_forever(config: &NodeConfig, metadata: &Metadata, domain: &Domain
     };
     let mut probed_nodes: BTreeMap<NodeId, ProbedNode> = BTreeMap::new();
     let mut had_news = false;
+    let mut probe_timeout = PROBE_TIMEOUT;
+    if domain.supports(Provider::Verbs) {
+        probe_timeout += RDMA_FALLBACK_TIMEOUT;
+    }
     for round in 0.. {
         let map = metadata.map();
         let window = window_of(&map, config.node, round / ROUNDS_PER_WINDOW);
@@ -81,7 +87,7 @@ async fn probe_forever(config: &NodeConfig, metadata: &Metadata, domain: &Domain
         for (id, probed) in &mut probed_nodes {
             probes.push(async {
                 let probe = probe(&mut probed.connection, domain, &hello, *id, &map);
-                let has_succeeded = timeout(PROBE_TIMEOUT.scaled(), probe)
+                let has_succeeded = timeout(probe_timeout.scaled(), probe)
                     .await
                     .unwrap_or(false);
                 probed.failure_count = if has_succeeded {

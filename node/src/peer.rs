@@ -5,6 +5,7 @@
 //! Invariants:
 //!
 //! - Received data is read only after its grant is sealed.
+//! - An RDMA connection carries requests only after it has exchanged large messages.
 //! - A connection is not reused after a request on it has timed out.
 
 use crate::config::NodeConfig;
@@ -12,14 +13,14 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 use tenfour_erasure::verify_blocks;
 use tenfour_metadata_client::jobs::BackgroundTask;
 use tenfour_placement::ClusterMap;
 use tenfour_rdma::{
     Buffer, ConnectError, ConnectOptions, Connection, Domain, DomainConfig, Endpoint, OpenError,
-    Received, Remote, all_and_optional_providers,
+    PathFault, PathHealth, Received, Remote, all_and_optional_providers,
 };
 use tenfour_types::shard_service::{
     FromNode, Hello, ShardChecksums, ShardError, ShardKey, ShardRef, ToNode,
@@ -36,6 +37,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long the other node may write into the buffer that was granted for a fetch.
 const GRANT_TTL: Duration = Duration::from_secs(120);
+
+/// Shared by repair and the link probes, so that either avoids the paths that failed for the other.
+static PATH_HEALTH: LazyLock<PathHealth> = LazyLock::new(PathHealth::default);
 
 /// Why a request failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -65,6 +69,8 @@ impl FetchError {
 pub(crate) enum PeerError {
     #[error(transparent)]
     Connect(#[from] ConnectError),
+    #[error(transparent)]
+    Path(#[from] PathFault),
     #[error("the node at this address is not the expected node, or belongs to another cluster")]
     WrongNode,
     #[error("the node accepted the connection, but did not send a valid first message in time")]
@@ -96,19 +102,27 @@ struct PendingRequests {
     response_senders: Option<HashMap<u32, oneshot::Sender<FromNode>>>,
 }
 
-impl Peer {
+/// A connection to a node's shard service, before its first request.
+pub(crate) struct NodeConnection {
+    node_id: NodeId,
+    endpoint: Endpoint,
+    pub(crate) connection: Connection,
+    /// Empty unless the `Hello` announced writes.
+    pub(crate) staging_slots: Vec<Remote>,
+}
+
+impl NodeConnection {
     /// Connects to `endpoint`, and checks that the node there has the cluster id and node id given
     /// in `hello`. `Hello::to_any_node` accepts any node id.
-    pub(crate) async fn connect(
-        domain: &Domain,
-        endpoint: &Endpoint,
-        hello: &Hello,
-    ) -> Result<Self, PeerError> {
+    async fn open(domain: &Domain, endpoint: &Endpoint, hello: &Hello) -> Result<Self, PeerError> {
         let options = ConnectOptions {
             private_data: hello.to_bytes(),
             timeout: CONNECT_TIMEOUT,
         };
-        let connection = domain.connect(endpoint, options).await?;
+        let connection = domain
+            .connect(endpoint, options)
+            .await
+            .inspect_err(|error| PATH_HEALTH.record_connect_error(endpoint, error))?;
         let is_expected_node = |peer_hello: &Hello| {
             peer_hello.cluster == hello.cluster
                 && (peer_hello.node == hello.node || hello.accepts_any_node())
@@ -117,25 +131,81 @@ impl Peer {
             .ok()
             .filter(is_expected_node);
         let node_id = peer_hello.ok_or(PeerError::WrongNode)?.node;
-        match timeout(CONNECT_TIMEOUT.scaled(), connection.recv()).await {
-            Ok(Ok(Received::Message(message)))
-                if matches!(FromNode::from_bytes(&message), Ok(FromNode::Slots { .. })) => {}
-            _ => return Err(PeerError::UnexpectedMessage),
+        let first_message = timeout(CONNECT_TIMEOUT.scaled(), receive(&connection)).await;
+        let Ok(Some(FromNode::Slots { slots, .. })) = first_message else {
+            return Err(PeerError::UnexpectedMessage);
+        };
+        let echo = async {
+            let request = Bytes::from(ToNode::link_probe(0).to_bytes());
+            connection.post_send(request).await.is_ok()
+                && matches!(receive(&connection).await, Some(FromNode::Echo { .. }))
+        };
+        PATH_HEALTH.prove(endpoint, &connection, echo).await?;
+        Ok(Self {
+            node_id,
+            endpoint: endpoint.clone(),
+            connection,
+            staging_slots: slots,
+        })
+    }
+
+    /// Connects to the first of a node's endpoints that works. The error says why each one failed.
+    pub(crate) async fn open_any(
+        domain: &Domain,
+        advertised_endpoints: &[String],
+        endpoint_offset: usize,
+        hello: &Hello,
+    ) -> Result<Self, String> {
+        let endpoints = domain.candidate_endpoints(advertised_endpoints, endpoint_offset);
+        let mut failures = Vec::new();
+        for (_, endpoint) in PATH_HEALTH.attempts(&endpoints) {
+            match Self::open(domain, &endpoint, hello).await {
+                Ok(node_connection) => {
+                    PATH_HEALTH.record_success(&endpoint, &endpoints);
+                    return Ok(node_connection);
+                }
+                Err(error) => failures.push(format!("{endpoint}: {error}")),
+            }
         }
+        PATH_HEALTH.record_outage(&endpoints);
+        Err(failures.join("; "))
+    }
+}
+
+impl Peer {
+    /// Connects to one endpoint of the node that `hello` names.
+    pub(crate) async fn connect(
+        domain: &Domain,
+        endpoint: &Endpoint,
+        hello: &Hello,
+    ) -> Result<Self, PeerError> {
+        NodeConnection::open(domain, endpoint, hello)
+            .await
+            .map(Self::start)
+    }
+
+    fn start(node_connection: NodeConnection) -> Self {
+        let NodeConnection {
+            node_id,
+            endpoint,
+            connection,
+            ..
+        } = node_connection;
         let pending_requests = Arc::new(Mutex::new(PendingRequests {
             last_request_id: 0,
             response_senders: Some(HashMap::new()),
         }));
         let receiver_task = BackgroundTask::spawn(receive_responses(
+            endpoint,
             connection.clone(),
             Arc::clone(&pending_requests),
         ));
-        Ok(Self {
+        Self {
             node_id,
             connection,
             pending_requests,
             _receiver_task: receiver_task,
-        })
+        }
     }
 
     pub(crate) fn node_id(&self) -> NodeId {
@@ -294,22 +364,26 @@ pub(crate) async fn connect_to_node(
     // Choose the first endpoint based on both node ids, so that connections from different nodes
     // spread over the peer's network interfaces.
     let endpoint_offset = own_hello.node.0.wrapping_add(node.0) as usize;
-    let mut failures = Vec::new();
-    for endpoint in domain.candidate_endpoints(&map_entry.endpoints, endpoint_offset) {
-        match Peer::connect(domain, &endpoint, &hello).await {
-            Ok(peer) => return Ok(peer),
-            Err(error) => failures.push(format!("{endpoint}: {error}")),
-        }
+    NodeConnection::open_any(domain, &map_entry.endpoints, endpoint_offset, &hello)
+        .await
+        .map(Peer::start)
+}
+
+/// Returns the node's next message, or `None` if the connection has ended or it is malformed.
+async fn receive(connection: &Connection) -> Option<FromNode> {
+    match connection.recv().await {
+        Ok(Received::Message(message)) => FromNode::from_bytes(&message).ok(),
+        _ => None,
     }
-    Err(failures.join("; "))
 }
 
 /// Dispatches responses until the connection ends, or the node sends an unexpected message.
-async fn receive_responses(connection: Connection, pending_requests: Arc<Mutex<PendingRequests>>) {
-    while let Ok(Received::Message(message)) = connection.recv().await {
-        let Ok(response) = FromNode::from_bytes(&message) else {
-            break;
-        };
+async fn receive_responses(
+    endpoint: Endpoint,
+    connection: Connection,
+    pending_requests: Arc<Mutex<PendingRequests>>,
+) {
+    while let Some(response) = receive(&connection).await {
         let Some(request_id) = response.request_id() else {
             break;
         };
@@ -321,5 +395,6 @@ async fn receive_responses(connection: Connection, pending_requests: Arc<Mutex<P
         // Ignore send errors: the request may have been cancelled.
         response_sender.map(|sender| sender.send(response));
     }
+    PATH_HEALTH.record_disconnect(&endpoint, connection.error());
     pending_requests.lock().response_senders = None;
 }

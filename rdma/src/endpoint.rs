@@ -24,7 +24,7 @@ pub enum Provider {
     Shm,
     /// A TCP stream.
     Tcp,
-    /// An RDMA device: InfiniBand, RoCE, iWARP, Soft-RoCE.
+    /// An RDMA device: InfiniBand, RoCE, Soft-RoCE.
     Verbs,
 }
 

@@ -1,8 +1,8 @@
-//! What an operator should know about this process's RDMA transport: faults of a device, limits
-//! that clients have reached, and why a host that has an RDMA device uses TCP. Gateways and nodes
-//! send their notices to the metadata service, and `tenfour status` shows them.
+//! What an operator should know about this process's RDMA transport: faults of a device or path,
+//! limits that clients have reached, and why a host that has an RDMA device uses TCP. Gateways and
+//! nodes send their notices to the metadata service, and `tenfour status` shows them.
 
-use crate::list_ports;
+use crate::{Endpoint, list_ports};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -16,23 +16,80 @@ const WARNING_LIFETIME: Duration = Duration::from_mins(10);
 /// Failed RDMA connections are retried several times within this period.
 const PEER_FALLBACK_LIFETIME: Duration = Duration::from_mins(1);
 const NOTICES_MAX: usize = 16;
+/// Maximum number of endpoints that a warning about failed paths names.
+const PATHS_NAMED_MAX: usize = 4;
 
 /// Each notice and its expiry time, if it has one.
 static NOTICES: Mutex<BTreeMap<Notice, Option<Instant>>> = Mutex::new(BTreeMap::new());
 
+/// The cause and expiry time for each endpoint whose path has failed. They are kept apart from
+/// `NOTICES`, which the paths to hundreds of nodes would fill.
+static FAILED_PATHS: Mutex<BTreeMap<String, (String, Instant)>> = Mutex::new(BTreeMap::new());
+
 pub(crate) fn unexpired() -> Vec<Notice> {
+    let mut path_warnings = failed_path_warnings();
     let mut notices = NOTICES.lock();
     remove_expired(&mut notices);
-    notices.keys().cloned().collect()
+    path_warnings.extend(notices.keys().cloned());
+    path_warnings
+}
+
+/// Returns one warning for each cause of failed paths.
+fn failed_path_warnings() -> Vec<Notice> {
+    let mut failed_paths = FAILED_PATHS.lock();
+    failed_paths.retain(|_, (_, expiry)| Instant::now() < *expiry);
+    let mut endpoints_by_cause: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for (endpoint, (cause, _)) in &*failed_paths {
+        endpoints_by_cause.entry(cause).or_default().push(endpoint);
+    }
+    let to_warning = |(cause, mut endpoints): (&str, Vec<&str>)| {
+        let unnamed_count = endpoints.len().saturating_sub(PATHS_NAMED_MAX);
+        endpoints.truncate(PATHS_NAMED_MAX);
+        let mut names = endpoints.join(", ");
+        if unnamed_count > 0 {
+            names = format!("{names} and {unnamed_count} more");
+        }
+        Notice {
+            is_warning: true,
+            text: format!("RDMA to {names} is suspended, because {cause}"),
+        }
+    };
+    endpoints_by_cause.into_iter().map(to_warning).collect()
+}
+
+/// Records that the path to `endpoint` is not used for `suspension`. Logs it if the cause is new.
+pub(crate) fn report_failed_path(endpoint: &Endpoint, cause: String, suspension: Duration) {
+    let expiry = Instant::now() + suspension + WARNING_LIFETIME;
+    let mut failed_paths = FAILED_PATHS.lock();
+    let name = endpoint.to_string();
+    if failed_paths.get(&name).is_none_or(|(old, _)| *old != cause) {
+        tracing::warn!("RDMA to {endpoint} is suspended, because {cause}");
+    }
+    failed_paths.insert(name, (cause, expiry));
+}
+
+pub(crate) fn clear_failed_path(endpoint: &Endpoint) {
+    if FAILED_PATHS.lock().remove(&endpoint.to_string()).is_some() {
+        tracing::info!(%endpoint, "the RDMA path works again");
+    }
 }
 
 /// Records a problem, and logs it unless it is already recorded.
 pub fn warn(text: String) {
+    record_warning(text, Some(WARNING_LIFETIME));
+}
+
+/// Like [`warn`], for a problem that lasts as long as the process.
+pub(crate) fn warn_permanently(text: String) {
+    record_warning(text, None);
+}
+
+fn record_warning(text: String, lifetime: Option<Duration>) {
     let notice = Notice {
         is_warning: true,
         text,
     };
-    if record(&notice, Some(WARNING_LIFETIME)) {
+    if record(&notice, lifetime) {
         tracing::warn!("{}", notice.text);
     }
 }

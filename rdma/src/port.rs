@@ -14,7 +14,7 @@ pub enum PortKind {
     InfiniBand,
     /// RDMA over Ethernet.
     Roce,
-    /// RDMA over TCP.
+    /// RDMA over TCP, which is not supported.
     Iwarp,
 }
 
@@ -43,8 +43,7 @@ impl RdmaPort {
         let read_port_attribute =
             |name: &str| read_device_attribute(&format!("ports/{port_number}/{name}"));
         let kind = match () {
-            // Node type 4 is RDMA_NODE_RNIC, an iWARP device.
-            () if read_device_attribute("node_type").starts_with('4') => PortKind::Iwarp,
+            () if is_iwarp_device(&device_dir) => PortKind::Iwarp,
             () if read_port_attribute("link_layer") == "InfiniBand" => PortKind::InfiniBand,
             () => PortKind::Roce,
         };
@@ -148,6 +147,34 @@ pub fn list_ports(root_dir: &Path) -> Vec<RdmaPort> {
     ports
 }
 
+/// Why iWARP devices are not used. They need other access rights for READs, may lack WRITE with
+/// immediate data, and share their port numbers with TCP.
+pub(crate) const IWARP_UNSUPPORTED: &str =
+    "iWARP devices are not supported: switch the card to RoCE v2 if it has that mode";
+
+/// Whether the device of this name is an iWARP device. With `None`, whether any is.
+pub(crate) fn is_iwarp(root_dir: &Path, device_name: Option<&str>) -> bool {
+    let devices_dir = root_dir.join("sys/class/infiniband");
+    sorted_dir_entries(&devices_dir).iter().any(|name| {
+        device_name.is_none_or(|wanted| wanted == name) && is_iwarp_device(&devices_dir.join(name))
+    })
+}
+
+/// Whether the host has RDMA devices, and all of them are iWARP devices.
+pub(crate) fn has_only_iwarp(root_dir: &Path) -> bool {
+    let devices_dir = root_dir.join("sys/class/infiniband");
+    let names = sorted_dir_entries(&devices_dir);
+    !names.is_empty()
+        && names
+            .iter()
+            .all(|name| is_iwarp_device(&devices_dir.join(name)))
+}
+
+fn is_iwarp_device(device_dir: &Path) -> bool {
+    // Node type 4 is RDMA_NODE_RNIC.
+    read_trimmed(&device_dir.join("node_type")).starts_with('4')
+}
+
 /// Reads and trims a file. Returns an empty string on any error.
 fn read_trimmed(path: &Path) -> String {
     fs::read(path)
@@ -233,6 +260,20 @@ pub(crate) const TWO_NIC_SYSFS: &[(&str, &str)] = &[
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn iwarp_devices_are_told_from_others() {
+        let iwarp = ("sys/class/infiniband/siw0/node_type", "4: RNIC");
+        let roce = ("sys/class/infiniband/rxe0/node_type", "1: CA");
+        assert!(has_only_iwarp(mock_sysfs(&[iwarp]).path()));
+        assert!(!has_only_iwarp(mock_sysfs(&[]).path()));
+        let mixed = mock_sysfs(&[iwarp, roce]);
+        assert!(!has_only_iwarp(mixed.path()));
+        assert_eq!(
+            [Some("siw0"), Some("rxe0"), None].map(|name| is_iwarp(mixed.path(), name)),
+            [true, false, true]
+        );
+    }
 
     #[test]
     fn reads_port_state_interface_and_numa_node() {

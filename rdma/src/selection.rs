@@ -2,17 +2,21 @@
 //! `fabric` setting either names a provider or is `auto`. With `auto`, the best provider that both
 //! ends support is used.
 //!
+//! Between the cluster's processes `verbs` is never encrypted, so `auto` leaves it out if
+//! `wire_encryption` is `always`.
+//!
 //! Invariant: if the setting names a provider, only that provider is used. A [`Fabric`] never
 //! silently falls back to another provider.
 
 use crate::notices;
+use crate::port::{IWARP_UNSUPPORTED, has_only_iwarp};
 use crate::rails::Rails;
 use crate::{Endpoint, Provider, Unavailable};
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
-use tenfour_types::HostPort;
+use tenfour_types::{HostPort, WireEncryption};
 use thiserror::Error;
 
 /// The providers that `fabric = auto` considers, in order of preference.
@@ -115,15 +119,45 @@ impl Provider {
     pub fn check_available(self) -> Result<(), Unavailable> {
         match self {
             Self::Shm | Self::Tcp => Ok(()),
+            Self::Verbs if has_only_iwarp(Path::new("/")) => {
+                Err(Unavailable::new(IWARP_UNSUPPORTED))
+            }
             Self::Verbs => crate::verbs::available(),
         }
     }
 }
 
 impl Fabric {
-    /// Returns the providers that this process uses, in order of preference. With `auto`,
-    /// unavailable providers are logged and skipped.
+    /// Returns the providers that this process uses within the cluster, in order of preference.
     pub fn providers(self) -> Result<Vec<Provider>, FabricConfigError> {
+        let mut providers = self.available_providers()?;
+        providers.retain(|provider| self.admits(*provider, WireEncryption::of_process()));
+        Ok(providers)
+    }
+
+    /// Whether `provider` may carry the cluster's traffic under this `wire_encryption` setting. If
+    /// the two conflict, records a notice of what prevails.
+    pub fn admits(self, provider: Provider, encryption: WireEncryption) -> bool {
+        if provider != Provider::Verbs || encryption != WireEncryption::Always {
+            return true;
+        }
+        if self == Self::Auto {
+            notices::explain_unused_device(
+                "wire_encryption = always, and shards cannot be encrypted over RDMA",
+            );
+            return false;
+        }
+        notices::warn_permanently(
+            "shards travel unencrypted although wire_encryption = always, because fabric = verbs \
+             cannot encrypt them: set fabric = auto to use TCP, or wire_encryption = auto if the \
+             network encrypts"
+                .to_owned(),
+        );
+        true
+    }
+
+    /// With `auto`, unavailable providers are logged and skipped.
+    fn available_providers(self) -> Result<Vec<Provider>, FabricConfigError> {
         match self {
             Self::Only(provider) => match provider.check_available() {
                 Ok(()) => {
@@ -159,12 +193,40 @@ impl Fabric {
         self.expand_listen_addresses(addresses, || Rails::discover().listen_addresses())
     }
 
+    /// Like [`Fabric::listen_endpoints`], for the cluster's own traffic, to which `wire_encryption`
+    /// applies.
+    pub fn cluster_listen_endpoints(
+        self,
+        addresses: &[String],
+    ) -> Result<Vec<ListenEndpoint>, FabricConfigError> {
+        self.retain_admitted(
+            self.listen_endpoints(addresses)?,
+            WireEncryption::of_process(),
+        )
+    }
+
+    fn retain_admitted(
+        self,
+        mut endpoints: Vec<ListenEndpoint>,
+        encryption: WireEncryption,
+    ) -> Result<Vec<ListenEndpoint>, FabricConfigError> {
+        let listed_count = endpoints.len();
+        endpoints.retain(|listed| self.admits(listed.endpoint.provider(), encryption));
+        let is_tcp = |listed: &ListenEndpoint| listed.endpoint.provider() == Provider::Tcp;
+        if endpoints.len() < listed_count && !endpoints.iter().any(is_tcp) {
+            let hint = "wire_encryption = always rules out verbs, so other hosts need TCP: specify \
+                 an ADDRESS:PORT without the prefix verbs:";
+            return Err(FabricConfigError::NoListenAddress { fabric: self, hint });
+        }
+        Ok(endpoints)
+    }
+
     fn expand_listen_addresses(
         self,
         addresses: &[String],
         get_rdma_port_addresses: impl Fn() -> Vec<IpAddr>,
     ) -> Result<Vec<ListenEndpoint>, FabricConfigError> {
-        let providers = self.providers()?;
+        let providers = self.available_providers()?;
         let mut endpoints = Vec::new();
         for address in addresses {
             match ListenSpec::parse(address, &get_rdma_port_addresses)? {
@@ -397,6 +459,38 @@ mod tests {
             error.to_string().contains("specify an ADDRESS:PORT"),
             "{error}"
         );
+    }
+
+    #[test]
+    fn required_encryption_removes_verbs_from_auto_and_warns_otherwise() {
+        let endpoints = ["verbs:10.0.0.1:1", "shm:/a", "tcp:10.0.0.1:1"]
+            .map(|text| ListenEndpoint::from(text.parse::<Endpoint>().unwrap()));
+        let admitted = |fabric: Fabric, count: usize, encryption| {
+            fabric.retain_admitted(endpoints[..count].to_vec(), encryption)
+        };
+        let has_warning = || {
+            notices::unexpired()
+                .iter()
+                .any(|notice| notice.is_warning && notice.text.contains("wire_encryption"))
+        };
+        assert_eq!(
+            admitted(Fabric::Auto, 3, WireEncryption::Auto).unwrap(),
+            endpoints
+        );
+        assert_eq!(
+            admitted(Fabric::Auto, 3, WireEncryption::Always).unwrap(),
+            endpoints[1..]
+        );
+        assert!(matches!(
+            admitted(Fabric::Auto, 2, WireEncryption::Always),
+            Err(FabricConfigError::NoListenAddress { .. })
+        ));
+        assert!(!has_warning());
+        assert_eq!(
+            admitted(Fabric::Only(Provider::Verbs), 1, WireEncryption::Always).unwrap(),
+            endpoints[..1]
+        );
+        assert!(has_warning());
     }
 
     #[test]

@@ -468,6 +468,16 @@ impl ClientSession {
                 ..RequestState::new(request_id, occupied_slot)
             };
             if state.target == Target::Object && request.bucket == PROBE_BUCKET_NAME {
+                // The key is padding, with which the client proves its path in both directions.
+                if !request.key.is_empty() {
+                    let entries = vec![native::Entry::CommonPrefix(request.key)];
+                    let echo = ToClient::Entries {
+                        request_id,
+                        entries,
+                    };
+                    // If the connection has failed, the session ends.
+                    let _ = context.sender.send(&echo).await;
+                }
                 return context
                     .finish_request(state, Ok(Response::BatchDone), None)
                     .await;

@@ -7,6 +7,7 @@
 
 mod call;
 mod encryption;
+mod proof;
 mod receive;
 
 pub(super) use call::Call;

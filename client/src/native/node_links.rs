@@ -3,13 +3,14 @@
 //!
 //! The client connects to a node the first time the gateway assigns a chunk to that node. If
 //! connecting fails, the gateway reads that node's chunks and relays them to the client. The client
-//! retries the connection with exponential backoff.
+//! retries the connection with exponential backoff. It does the same after an RDMA connection has
+//! broken, which may connect again and still carry no data.
 
 use std::collections::HashMap;
 use std::os::fd::{AsRawFd as _, RawFd};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use tenfour_rdma::{ConnectOptions, Connection, Domain};
+use tenfour_rdma::{ConnectOptions, Connection, Domain, Endpoint, PathHealth};
 use tenfour_types::direct::{DirectReadOffer, NodeAdmission};
 use tenfour_types::{NodeId, Scaled as _, Wire as _};
 use tokio::sync::watch;
@@ -29,12 +30,14 @@ const INITIAL_AND_MAX_BACKOFF: (Duration, Duration) =
 pub(super) struct NodeLink {
     pub(super) connection: Connection,
     pub(super) connection_id: u64,
+    endpoint: Endpoint,
 }
 
 /// A gateway session's connections to all storage nodes.
 pub(super) struct NodeLinks {
     domain: Domain,
     direct_read_offer: DirectReadOffer,
+    path_health: PathHealth,
     state: Mutex<NodeLinksState>,
 }
 
@@ -77,6 +80,7 @@ impl NodeLinks {
         Arc::new(Self {
             domain,
             direct_read_offer,
+            path_health: PathHealth::default(),
             state: Mutex::default(),
         })
     }
@@ -128,6 +132,11 @@ impl NodeLinks {
     ) -> Option<(Instant, watch::Receiver<()>)> {
         let mut state = self.lock_state();
         let node = state.nodes.get_mut(&node_id)?;
+        if let Some(link) = node.link.take_if(|link| !link.connection.is_connected()) {
+            self.path_health
+                .record_disconnect(&link.endpoint, link.connection.error());
+            self.path_health.confirm_suspects(&[link.endpoint]);
+        }
         let now = Instant::now();
         if node.live_link().is_some()
             || node
@@ -160,6 +169,9 @@ impl NodeLinks {
         // spread evenly over a node's equivalent endpoints.
         let start_index = usize::from(ticket.session as u16) + node_id.0 as usize;
         for endpoint in self.domain.candidate_endpoints(endpoints, start_index) {
+            if self.path_health.is_suspended(&endpoint) {
+                continue;
+            }
             let options = ConnectOptions {
                 private_data: ticket.to_bytes(),
                 timeout: CONNECT_TIMEOUT,
@@ -173,6 +185,7 @@ impl NodeLinks {
                         return Some(NodeLink {
                             connection,
                             connection_id,
+                            endpoint,
                         });
                     }
                 }

@@ -3,6 +3,9 @@
 //! A single task connects on behalf of all waiting calls. A call waits only briefly for the new
 //! connection if it has a fallback route, which is either HTTP or the old connection. When a
 //! connection is replaced, its calls in flight run to completion on it.
+//!
+//! An RDMA path carries calls only once it is proven. After it has failed, calls use the next
+//! endpoint or HTTP, and the path is retried in the background with backoff ([`PathHealth`]).
 
 use super::config::ClientConfig;
 use super::discovery::Discovery;
@@ -13,7 +16,7 @@ use super::{Client, ClientInner};
 use std::os::fd::{AsRawFd as _, RawFd};
 use std::sync::{Arc, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
-use tenfour_rdma::{Domain, Endpoint};
+use tenfour_rdma::{ConnectError, Domain, Endpoint, PathHealth};
 use tenfour_types::Scaled as _;
 use tenfour_types::native::SESSION_LIFETIME_MS_MAX;
 use tokio::sync::watch;
@@ -62,6 +65,17 @@ pub(super) struct SharedLink {
     next_connect_time: Option<Instant>,
     /// All connections that may still be open and hold registered memory, including replaced ones.
     all_link_cores: Vec<Weak<LinkCore>>,
+    path_health: Arc<PathHealth>,
+    /// When to check whether `current_link` is the fallback for an RDMA path that is due for a retry.
+    next_upgrade_time: Option<Instant>,
+}
+
+/// What the tasks that connect need of the client.
+struct Connector {
+    domain: Domain,
+    config: ClientConfig,
+    path_health: Arc<PathHealth>,
+    has_http_fallback: bool,
 }
 
 /// A connection attempt in progress.
@@ -138,6 +152,30 @@ impl SharedLink {
         }
     }
 
+    /// Returns the RDMA endpoint to retry, if one is due. Only endpoints that rank higher than the
+    /// current one are retried, one at a time.
+    fn take_due_upgrade(&mut self, config: &ClientConfig) -> Option<(usize, Endpoint)> {
+        let now = Instant::now();
+        self.next_upgrade_time.take_if(|time| *time <= now)?;
+        let health = &self.path_health;
+        let endpoints = self.endpoints(config);
+        let better_endpoints = endpoints.get(..self.first_endpoint_index)?;
+        if health.tracks(endpoints.get(self.first_endpoint_index)?)
+            || !better_endpoints
+                .iter()
+                .any(|endpoint| health.has_failed(endpoint))
+        {
+            return None;
+        }
+        let upgrade = better_endpoints
+            .iter()
+            .cloned()
+            .enumerate()
+            .find(|(_, endpoint)| health.tracks(endpoint) && !health.is_suspended(endpoint));
+        self.next_upgrade_time = Some(now + health.initial_suspension());
+        upgrade
+    }
+
     pub(super) fn record_connect_result(&mut self, result: &Result<(Arc<Link>, usize), Error>) {
         self.pending_connect = None;
         match result {
@@ -151,6 +189,8 @@ impl SharedLink {
                 ) = (Some(link.clone()), *endpoint_index, None);
                 (self.replacement_time, self.has_connected) =
                     (Some(Instant::now() + LINK_MAX_AGE), true);
+                self.next_upgrade_time =
+                    Some(Instant::now() + self.path_health.initial_suspension());
             }
             Err(error) if is_fatal_connect_error(error) => {}
             Err(Error::Config(_)) if self.discovery.is_some() && !self.has_connected => {
@@ -168,6 +208,40 @@ impl ClientInner {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn connector(&self, shared_link: &SharedLink) -> Connector {
+        Connector {
+            domain: self.domain.clone(),
+            config: self.config.clone(),
+            path_health: shared_link.path_health.clone(),
+            has_http_fallback: self.http_client.is_some(),
+        }
+    }
+
+    /// Retries a failed RDMA path if that is due, and replaces `fallback_link` once it is proven. No
+    /// call waits for this.
+    fn upgrade_if_due(self: &Arc<Self>, shared_link: &mut SharedLink, fallback_link: &Arc<Link>) {
+        let Some((index, endpoint)) = shared_link.take_due_upgrade(&self.config) else {
+            return;
+        };
+        let connector = self.connector(shared_link);
+        let weak_inner = Arc::downgrade(self);
+        let fallback_link = Arc::downgrade(fallback_link);
+        tokio::spawn(async move {
+            let endpoints = std::slice::from_ref(&endpoint);
+            let Ok(link) = Box::pin(connector.connect(&endpoint, endpoints)).await else {
+                return connector.path_health.confirm_suspects(endpoints);
+            };
+            let Some(inner) = weak_inner.upgrade() else {
+                return;
+            };
+            let mut shared_link = inner.lock_shared_link();
+            let current_link = shared_link.current_link.as_ref();
+            if current_link.is_some_and(|current| Arc::as_ptr(current) == fallback_link.as_ptr()) {
+                shared_link.record_connect_result(&Ok((link, index)));
+            }
+        });
+    }
+
     /// Spawns a task that connects to a gateway. The task keeps running if the calls stop waiting
     /// for it, and is abandoned only when the client is dropped.
     fn connect(self: &Arc<Self>, shared_link: &mut SharedLink) -> PendingConnect {
@@ -183,12 +257,10 @@ impl ClientInner {
             .clone()
             .filter(|_| shared_link.current_link.is_none());
         let has_connected = shared_link.has_connected;
-        let domain = self.domain.clone();
-        let config = self.config.clone();
+        let connector = self.connector(shared_link);
         let weak_inner = Arc::downgrade(self);
         tokio::spawn(async move {
-            let connect =
-                |endpoints| Box::pin(connect_to_first_available(&domain, &config, endpoints));
+            let connect = |endpoints| Box::pin(connector.connect_to_first_available(endpoints));
             let discover_and_connect = async {
                 let Some(discovery) = discovery else {
                     return connect(endpoints).await;
@@ -316,7 +388,10 @@ impl Client {
                 .replacement_time
                 .is_some_and(|time| time <= Instant::now());
             let fallback_route = match shared_link.current_link.clone() {
-                Some(link) if !is_due_for_replacement => return Ok(Route::Rdma(link)),
+                Some(link) if !is_due_for_replacement => {
+                    self.inner.upgrade_if_due(&mut shared_link, &link);
+                    return Ok(Route::Rdma(link));
+                }
                 Some(link) => Some(Route::Rdma(link)),
                 None => http_client.as_ref().map(Route::Http),
             };
@@ -368,29 +443,73 @@ impl Client {
     }
 }
 
-/// Connects to the first endpoint that accepts the connection.
-async fn connect_to_first_available(
-    domain: &Domain,
-    config: &ClientConfig,
-    endpoints: Vec<(usize, Endpoint)>,
-) -> Result<(Arc<Link>, usize), Error> {
-    let mut last_error =
-        Error::Config("no gateway is configured: specify at least one endpoint".to_owned());
-    for (endpoint_index, endpoint) in endpoints {
-        match Link::connect(domain, &endpoint, config)
-            .await
-            .map_err(|error| error.with_endpoint(&endpoint))
-        {
-            Ok(link) => return Ok((link, endpoint_index)),
-            Err(error) if is_fatal_connect_error(&error) => return Err(error),
-            // Prefer a retryable error to a permanent one, so that the call is retried. For
-            // example, one endpoint may need an RDMA device that this machine lacks, while another
-            // is only temporarily unreachable.
-            Err(error) if error.is_retryable() || !last_error.is_retryable() => last_error = error,
-            Err(_) => {}
+impl Connector {
+    /// Connects to the first endpoint that accepts the connection. Returns the index that came with
+    /// it.
+    async fn connect_to_first_available(
+        &self,
+        mut indexed_endpoints: Vec<(usize, Endpoint)>,
+    ) -> Result<(Arc<Link>, usize), Error> {
+        let health = &self.path_health;
+        indexed_endpoints.sort_by_cached_key(|(_, endpoint)| health.has_failed(endpoint));
+        let (indexes, endpoints): (Vec<usize>, Vec<Endpoint>) =
+            indexed_endpoints.into_iter().unzip();
+        let mut last_error =
+            Error::Config("no gateway is configured: specify at least one endpoint".to_owned());
+        for (position, endpoint) in health.attempts(&endpoints) {
+            let result = match self.has_http_fallback && health.is_suspended(&endpoint) {
+                true => Err(Error::Broken),
+                false => self.connect(&endpoint, &endpoints).await,
+            };
+            match result.map_err(|error| error.with_endpoint(&endpoint)) {
+                Ok(link) => return Ok((link, indexes[position])),
+                Err(error) if is_fatal_connect_error(&error) => return Err(error),
+                // Prefer a retryable error to a permanent one, so that the call is retried. For
+                // example, one endpoint may need an RDMA device that this machine lacks, while
+                // another is only temporarily unreachable.
+                Err(error) if error.is_retryable() || !last_error.is_retryable() => {
+                    last_error = error;
+                }
+                Err(_) => {}
+            }
         }
+        // If HTTP is the only fallback, nothing has shown that the gateways are down.
+        if self.has_http_fallback && endpoints.iter().all(|endpoint| health.tracks(endpoint)) {
+            health.confirm_suspects(&endpoints);
+        } else {
+            health.record_outage(&endpoints);
+        }
+        Err(last_error)
     }
-    Err(last_error)
+
+    /// Logs in at one of `all_endpoints`, and proves its path.
+    async fn connect(
+        &self,
+        endpoint: &Endpoint,
+        all_endpoints: &[Endpoint],
+    ) -> Result<Arc<Link>, Error> {
+        let health = self.path_health.clone();
+        let result = Link::connect(&self.domain, endpoint, &self.config).await;
+        if let Err(Error::Connect(error)) = &result {
+            health.record_connect_error(endpoint, error);
+        }
+        let link = result?;
+        let connection = link.core.connection.clone();
+        health
+            .prove(endpoint, &connection, link.exchange_large_messages())
+            .await
+            .map_err(|fault| ConnectError::Io(std::io::Error::other(fault)))?;
+        health.record_success(endpoint, all_endpoints);
+        if health.tracks(endpoint) {
+            let endpoint = endpoint.clone();
+            // The task ends with the link, which closes the connection when it is dropped.
+            tokio::spawn(async move {
+                connection.closed().await;
+                health.record_disconnect(&endpoint, connection.error());
+            });
+        }
+        Ok(link)
+    }
 }
 
 /// Returns whether a connect error must fail the call, without trying other endpoints or HTTP.

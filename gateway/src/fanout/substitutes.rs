@@ -205,9 +205,12 @@ impl Fanout<'_> {
 
     pub(super) fn no_disks_error(&self) -> FanoutError {
         let unavailable_disks = self.unavailable_disks(false);
+        let is_available = |disk: &DiskId| !unavailable_disks.contains(*disk);
+        let is_reconnecting =
+            self.has_lost_connection && self.failed_disks.iter().any(is_available);
         if !unavailable_disks.has_enough_space() {
             unavailable_disks.disks_full_error()
-        } else if self.has_spread_rule {
+        } else if self.has_spread_rule || is_reconnecting {
             // Even in the same shape, a new stripe may use a node that has reconnected.
             FanoutError::NeedsRewrite(self.timeout_error().to_string())
         } else {

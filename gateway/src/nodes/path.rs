@@ -12,13 +12,21 @@
 //! - A failed endpoint is tried last for a while, so a dead NIC does not delay every reconnection.
 //! - After a node restarts, the endpoint that worked before is tried ahead of those that failed.
 //!
+//! An RDMA connection must exchange large messages before it carries requests. An RDMA path that
+//! has failed is retried only in the background, with backoff ([`PathHealth`]).
+//!
 //! Each change of endpoint is logged once, with the reasons why the preferred endpoints failed. A
 //! node is identified by the handshake and its `Hello` message, never by its address.
 
 use super::CONNECT_TIMEOUT;
+use bytes::Bytes;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tenfour_rdma::{ConnectError, ConnectOptions, Connection, Domain, Endpoint, Received, Remote};
-use tenfour_types::shard_service::{FromNode, Hello};
+use tenfour_rdma::{
+    ConnectError, ConnectOptions, Connection, ConnectionError, Domain, Endpoint, PathFault,
+    PathHealth, Provider, Received, Remote,
+};
+use tenfour_types::shard_service::{FromNode, Hello, ToNode};
 use tenfour_types::{NodeId, Scaled, Wire};
 use tokio::time::timeout;
 
@@ -48,6 +56,8 @@ pub(super) enum NodeConnectError {
 pub(super) enum AttemptError {
     #[error(transparent)]
     Connect(#[from] ConnectError),
+    #[error(transparent)]
+    Path(#[from] PathFault),
     #[error("connection attempt timed out")]
     Timeout,
     #[error(
@@ -83,6 +93,7 @@ pub(super) struct EndpointSelector {
     /// Offset that selects which of several endpoints of the same provider is preferred.
     endpoint_offset: usize,
     failure_retention: Duration,
+    path_health: Arc<PathHealth>,
     /// Endpoints that failed, with the time and reason.
     failed_endpoints: Vec<(Endpoint, Instant, String)>,
     /// The endpoint of the most recent established connection that broke.
@@ -111,6 +122,7 @@ impl EndpointSelector {
             node_id,
             endpoint_offset,
             failure_retention,
+            path_health: Arc::new(PathHealth::new(Provider::Verbs, failure_retention)),
             failed_endpoints: Vec::new(),
             last_broken_endpoint: None,
             logged_endpoint: None,
@@ -129,24 +141,40 @@ impl EndpointSelector {
             domain.candidate_endpoints(advertised_endpoints, self.endpoint_offset);
         self.failed_endpoints
             .retain(|(endpoint, ..)| usable_endpoints.contains(endpoint));
-        let ordered_endpoints = self.order_by_preference(&usable_endpoints);
+        let path_health = Arc::clone(&self.path_health);
+        let mut ordered_endpoints: Vec<Endpoint> = self
+            .order_by_preference(&usable_endpoints)
+            .into_iter()
+            .cloned()
+            .collect();
+        ordered_endpoints.sort_by_cached_key(|endpoint| path_health.has_failed(endpoint));
         let mut last_error = NodeConnectError::NoUsableEndpoint(advertised_endpoints.to_vec());
-        for (index, endpoint) in ordered_endpoints.iter().copied().enumerate() {
+        for (index, endpoint) in path_health.attempts(&ordered_endpoints) {
             let attempt_timeout = self
-                .attempt_timeout_for(endpoint, ordered_endpoints.get(index + 1).copied())
+                .attempt_timeout_for(&endpoint, ordered_endpoints.get(index + 1))
                 .scaled();
-            let result = timeout(attempt_timeout, self.try_connect(endpoint, domain, hello)).await;
-            match result.unwrap_or(Err(AttemptError::Timeout)) {
-                Ok(connection) => {
-                    self.log_endpoint_if_changed(&connection.endpoint, &usable_endpoints);
+            let result = timeout(attempt_timeout, self.try_connect(&endpoint, domain, hello)).await;
+            let error = match result {
+                Ok(Ok(connection)) => {
+                    path_health.record_success(&endpoint, &usable_endpoints);
+                    self.log_endpoint_if_changed(&endpoint, &usable_endpoints);
                     return Ok(connection);
                 }
-                Err(error) => {
-                    self.record_failure(endpoint, error.to_string());
-                    last_error = NodeConnectError::Failed(endpoint.clone(), error);
+                // The node is up. It may still hold the staging slots of a broken connection.
+                Ok(Err(error @ AttemptError::Connect(ConnectError::Rejected))) => {
+                    path_health.confirm_suspects(&usable_endpoints);
+                    error
                 }
-            }
+                Ok(Err(error)) => error,
+                Err(_) => {
+                    path_health.record_connect_error(&endpoint, &ConnectError::Timeout);
+                    AttemptError::Timeout
+                }
+            };
+            self.record_failure(&endpoint, error.to_string());
+            last_error = NodeConnectError::Failed(endpoint, error);
         }
+        path_health.record_outage(&usable_endpoints);
         Err(last_error)
     }
 
@@ -244,6 +272,10 @@ impl EndpointSelector {
             current_endpoint,
             "the connection stopped responding".to_owned(),
         );
+        self.path_health
+            .record_disconnect(current_endpoint, Some(ConnectionError::PeerGone));
+        self.path_health
+            .confirm_suspects(std::slice::from_ref(current_endpoint));
         self.log_endpoint_if_changed(
             &connection.endpoint,
             &domain.candidate_endpoints(advertised_endpoints, self.endpoint_offset),
@@ -258,8 +290,14 @@ impl EndpointSelector {
         hello: &Hello,
     ) -> Option<NodeConnection> {
         for endpoint in endpoints {
-            match self.try_connect(endpoint, domain, hello).await {
+            if self.path_health.is_suspended(endpoint) {
+                continue;
+            }
+            let result = self.try_connect(endpoint, domain, hello).await;
+            self.path_health.confirm_suspects(endpoints);
+            match result {
                 Ok(connection) => {
+                    self.path_health.record_success(endpoint, endpoints);
                     self.failed_endpoints
                         .retain(|(failed_endpoint, ..)| failed_endpoint != endpoint);
                     return Some(connection);
@@ -306,8 +344,8 @@ impl EndpointSelector {
         None
     }
 
-    /// Connects to one endpoint, verifies the node's identity, and receives the list of staging
-    /// slots.
+    /// Connects to one endpoint, verifies the node's identity, receives the list of staging slots,
+    /// and proves the path.
     async fn try_connect(
         &mut self,
         endpoint: &Endpoint,
@@ -326,9 +364,14 @@ impl EndpointSelector {
                     "the node rejected this gateway's connection; see the node's log for the reason"
                 );
             }
-            Err(_) => {}
+            Err(error) => self.path_health.record_connect_error(endpoint, error),
         }
-        finish_handshake(connect_result?, endpoint, hello).await
+        let node_connection = finish_handshake(connect_result?, endpoint, hello).await?;
+        let connection = &node_connection.connection;
+        self.path_health
+            .prove(endpoint, connection, echo(connection))
+            .await?;
+        Ok(node_connection)
     }
 
     /// Whether any usable endpoint ranks higher than `current_endpoint`.
@@ -342,6 +385,22 @@ impl EndpointSelector {
             .candidate_endpoints(advertised_endpoints, self.endpoint_offset)
             .first()
             .is_some_and(|best_endpoint| best_endpoint != current_endpoint)
+    }
+
+    /// Suspects the path of an RDMA connection that broke with `error`. Returns whether it did, and
+    /// the node has another endpoint to fall back to.
+    pub(super) fn suspect_path(
+        &self,
+        endpoint: &Endpoint,
+        error: Option<ConnectionError>,
+        advertised_endpoints: &[String],
+        domain: &Domain,
+    ) -> bool {
+        self.path_health.record_disconnect(endpoint, error)
+            && domain
+                .candidate_endpoints(advertised_endpoints, self.endpoint_offset)
+                .iter()
+                .any(|other| other != endpoint)
     }
 
     /// Records a broken connection. The next connection uses another endpoint of the same provider
@@ -465,6 +524,14 @@ async fn finish_handshake(
     }
 }
 
+/// Exchanges a large message with the node, over a connection that is not in use yet.
+async fn echo(connection: &Connection) -> bool {
+    let request = Bytes::from(ToNode::link_probe(0).to_bytes());
+    connection.post_send(request).await.is_ok()
+        && matches!(connection.recv().await, Ok(Received::Message(message))
+            if matches!(FromNode::from_bytes(&message), Ok(FromNode::Echo { .. })))
+}
+
 impl NodeConnection {
     pub(super) fn endpoint(&self) -> &Endpoint {
         &self.endpoint
@@ -478,6 +545,120 @@ impl NodeConnection {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+    use tenfour_rdma::{ClusterKey, DomainConfig};
+    use tenfour_types::{ClusterId, Epoch};
+
+    const HELLO: Hello = Hello {
+        cluster: ClusterId([1; 16]),
+        node: NodeId(1),
+        will_store: true,
+    };
+
+    /// A path to a mock node.
+    #[derive(Default)]
+    struct MockPath {
+        drops_large_messages: AtomicBool,
+        connection_count: AtomicUsize,
+    }
+
+    async fn listen(domain: &Domain, endpoint: &str, path: Arc<MockPath>) -> Endpoint {
+        let mut listener = domain.listen(&endpoint.parse().unwrap()).await.unwrap();
+        let endpoint = listener.local_endpoint();
+        tokio::spawn(async move {
+            while let Ok(incoming) = listener.accept().await {
+                path.connection_count.fetch_add(1, Ordering::Relaxed);
+                let connection = incoming.accept(HELLO.to_bytes()).await.unwrap();
+                tokio::spawn(serve(connection, path.clone()));
+            }
+        });
+        endpoint
+    }
+
+    async fn serve(connection: Connection, path: Arc<MockPath>) {
+        let slot = Remote {
+            address: 0,
+            bytes: 1,
+            key: 1,
+        };
+        let mut response = FromNode::Slots {
+            slots: vec![slot],
+            epoch: Epoch(1),
+        };
+        while connection.send(response.to_bytes().into()).await.is_ok()
+            && let Ok(Received::Message(message)) = connection.recv().await
+            && let Ok(ToNode::Echo {
+                request_id,
+                padding,
+            }) = ToNode::from_bytes(&message)
+        {
+            assert!(padding.len() > 9000, "the proof must exceed a jumbo frame");
+            if path.drops_large_messages.load(Ordering::Relaxed) {
+                // Break the connection, as a device does that runs out of retries.
+                let source = connection.pool().try_lease(1).unwrap().freeze();
+                connection.write(source, slot, None).await.unwrap_err();
+            }
+            response = FromNode::Echo {
+                request_id,
+                padding,
+            };
+        }
+    }
+
+    /// `shm` takes the place of `verbs`.
+    #[tokio::test]
+    async fn requests_stay_on_tcp_until_a_failed_path_is_proven() {
+        let key = ClusterKey::generate();
+        let [node_domain, domain] = ["node", "gateway"].map(|name| {
+            let providers = vec![Provider::Shm, Provider::Tcp];
+            let config = DomainConfig::with_providers(providers, name, key.clone(), 1 << 20);
+            Domain::open(config).unwrap()
+        });
+        let directory = tempfile::tempdir().unwrap();
+        let socket = format!("shm:{}/node", directory.path().display());
+        let path = Arc::new(MockPath::default());
+        let rdma = listen(&node_domain, &socket, path.clone()).await;
+        let tcp = listen(&node_domain, "tcp:127.0.0.1:0", Arc::default()).await;
+        let endpoints = [rdma.to_string(), tcp.to_string()];
+        let new_selector = |suspension| EndpointSelector {
+            path_health: Arc::new(PathHealth::new(Provider::Shm, suspension)),
+            ..EndpointSelector::new(HELLO.node, 0, Duration::ZERO)
+        };
+        let connect = async |selector: &mut EndpointSelector| {
+            let result = selector.connect(&endpoints, &domain, &HELLO).await;
+            result.unwrap().endpoint
+        };
+        let upgrade = async |selector: &mut EndpointSelector| {
+            let result = selector.try_upgrade(&tcp, &endpoints, &domain, &HELLO);
+            result.await.map(|connection| connection.endpoint)
+        };
+        let take_connection_count = || path.connection_count.swap(0, Ordering::Relaxed);
+
+        // A path that breaks is left alone while it is suspended, although it would connect.
+        let mut selector = new_selector(Duration::from_secs(3600));
+        assert_eq!(connect(&mut selector).await, rdma);
+        let error = Some(ConnectionError::PeerGone);
+        assert!(selector.suspect_path(&rdma, error, &endpoints, &domain));
+        assert_eq!(connect(&mut selector).await, tcp);
+        assert_eq!(upgrade(&mut selector).await, None);
+        assert_eq!(take_connection_count(), 1);
+
+        // After the suspension, only the background retries it, and only a proof brings it back.
+        path.drops_large_messages.store(true, Ordering::Relaxed);
+        let mut selector = new_selector(Duration::ZERO);
+        assert_eq!(connect(&mut selector).await, tcp);
+        assert_eq!(connect(&mut selector).await, tcp);
+        assert_eq!(upgrade(&mut selector).await, None);
+        assert_eq!(take_connection_count(), 2);
+        let is_reported = || {
+            let mut notices = tenfour_rdma::current_notices().into_iter();
+            notices.any(|notice| notice.is_warning && notice.text.contains(&socket))
+        };
+        assert!(is_reported());
+        path.drops_large_messages.store(false, Ordering::Relaxed);
+        assert_eq!(upgrade(&mut selector).await, Some(rdma.clone()));
+        assert!(!is_reported());
+    }
 
     #[test]
     fn reconnect_does_not_wait_on_unreachable_address() {

@@ -278,6 +278,14 @@ async fn serve_connection(
     };
     peer.link.lock().take();
     context.credit_pool.handle_connection_closed(&link);
+    // A fault of the RDMA network breaks the connections to all nodes at once. Count the node as
+    // waking, so that requests wait for its fallback instead of finding no nodes.
+    let error = link.connection().error();
+    if selector.suspect_path(&endpoint, error, &peer.endpoints(), &context.domain)
+        && peer.try_make_dormant(&context.credit_pool)
+    {
+        peer.dormancy.wake();
+    }
     link.fail_all_requests();
     tracing::info!(node = %peer.node_id, reason = close_reason, "connection to the node closed");
     selector.record_disconnect(

@@ -1,4 +1,4 @@
-//! The transport for RDMA devices (InfiniBand, RoCE v2, iWARP, Soft-RoCE), using libibverbs and
+//! The transport for RDMA devices (InfiniBand, RoCE v2, Soft-RoCE), using libibverbs and
 //! librdmacm.
 //!
 //! Each connection is a reliable connected (RC) queue pair that the connection manager sets up. The

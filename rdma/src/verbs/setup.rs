@@ -7,7 +7,7 @@
 //!    private data.
 
 use super::cm::{CmEndpoint, CmEvent};
-use super::context::OpenDevice;
+use super::context::{Context, OpenDevice};
 use super::device::DeviceSet;
 use super::link::{DATA_RECEIVE_COUNT, VerbsLink};
 use super::message::Greeting;
@@ -15,11 +15,13 @@ use super::queue_pair::{COMPLETIONS_MAX, DeviceQueuePair};
 use super::stream::MessageStream;
 use crate::handshake::{Session, accept_session};
 use crate::local::LocalEnd;
+use crate::port::{IWARP_UNSUPPORTED, is_iwarp};
 use crate::setup::{Role, SETUP_BYTES, SetupKind, SetupMessage};
 use crate::wire::ConnectionEncryption;
 use crate::{ClusterKey, ConnectError, ConnectionError, OperationError, Provider};
 use std::io;
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -70,6 +72,17 @@ impl Drop for PendingConnection {
     }
 }
 
+/// Fails for an iWARP device. `None` stands for all devices, as a wildcard address does.
+fn reject_iwarp(device_context: Option<Context>) -> io::Result<()> {
+    if is_iwarp(Path::new("/"), device_context.map(Context::name).as_deref()) {
+        return Err(io::Error::new(
+            io::ErrorKind::Unsupported,
+            IWARP_UNSUPPORTED,
+        ));
+    }
+    Ok(())
+}
+
 /// Creates the link and its queue pair for the connection manager id in `cm_endpoint`, and posts
 /// the link's receives.
 fn create_link(
@@ -82,6 +95,7 @@ fn create_link(
         .id
         .context()
         .ok_or(io::Error::from(io::ErrorKind::HostUnreachable))?;
+    reject_iwarp(Some(device_context))?;
     let device = devices.get_or_open(device_context)?;
     let cq_reservation = device.reserve_cq_entries(COMPLETIONS_MAX)?;
     let message_slots = device.allocate_message_slots()?;
@@ -178,6 +192,7 @@ impl VerbsListener {
     ) -> io::Result<Self> {
         let cm_endpoint = CmEndpoint::create()?;
         cm_endpoint.bind(bind_address)?;
+        reject_iwarp(cm_endpoint.id.context())?;
         if let Some(context) = cm_endpoint.id.context() {
             devices.get_or_open(context)?;
         }

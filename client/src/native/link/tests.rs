@@ -190,6 +190,24 @@ async fn has_no_incoming_connection(listener: &TcpListener) -> bool {
 }
 
 #[tokio::test]
+async fn path_proof_waits_for_a_large_response_from_a_released_gateway() {
+    let fixture = MockGatewayFixture::new().await;
+    let mut frame_verifier = FrameVerifier::new([1; 32]);
+    let mut frame_signer = FrameSigner::new([2; 32]);
+    let gateway = async {
+        let (request_id, _) = fixture.next_request(&mut frame_verifier).await;
+        fixture
+            .send_reply(&mut frame_signer, request_id, Ok(Response::BatchDone))
+            .await;
+        let (_, operation) = fixture.next_request(&mut frame_verifier).await;
+        assert!(matches!(operation, Operation::PutMany { .. }));
+        fixture.gateway_connection.close().await;
+    };
+    let (is_proven, ()) = tokio::join!(fixture.link.exchange_large_messages(), gateway);
+    assert!(!is_proven);
+}
+
+#[tokio::test]
 async fn get_keeps_its_buffer_when_connection_closes_before_send() {
     let fixture = MockGatewayFixture::new().await;
     let send_lock = fixture.link.frame_signer.lock().await;

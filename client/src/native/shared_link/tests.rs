@@ -4,6 +4,7 @@
 use super::*;
 use crate::native::{GetOptions, ListOptions, WireEncryption};
 use std::sync::atomic::{AtomicU32, Ordering};
+use tenfour_rdma::{ConnectionError, Provider};
 use tokio::net::TcpListener;
 
 const MAX_ATTEMPTS: u32 = 3;
@@ -89,6 +90,58 @@ async fn each_call_tries_to_connect_the_configured_number_of_times() {
         (true, MAX_ATTEMPTS),
         "{error}"
     );
+}
+
+/// `tcp` takes the place of `verbs`.
+#[tokio::test]
+async fn calls_use_http_while_the_only_path_is_suspended() {
+    let (endpoint, connection_count) = start_disconnecting_gateway().await;
+    let client = disconnected_client(Vec::new()).await;
+    let path_health = Arc::new(PathHealth::new(Provider::Tcp, LONG_TIMEOUT));
+    path_health.record_disconnect(&endpoint, Some(ConnectionError::PeerGone));
+    let mut connector = Connector {
+        path_health,
+        has_http_fallback: true,
+        ..client.inner.connector(&SharedLink::default())
+    };
+    let endpoints = vec![(0, endpoint)];
+    let result = connector.connect_to_first_available(endpoints.clone());
+    assert!(result.await.is_err_and(|error| error.is_retryable()));
+    assert_eq!(connection_count.load(Ordering::Relaxed), 0);
+    // Without HTTP, a suspended path is the last resort.
+    connector.has_http_fallback = false;
+    let result = connector.connect_to_first_available(endpoints);
+    assert!(result.await.is_err());
+    assert_eq!(connection_count.load(Ordering::Relaxed), 1);
+}
+
+#[test]
+fn fallback_retries_only_rdma_paths_whose_suspension_is_over() {
+    let endpoints: Vec<Endpoint> = ["verbs:10.0.0.1:1", "tcp:10.0.0.1:1"]
+        .map(|text| text.parse().unwrap())
+        .into();
+    let config = test_config(endpoints.clone());
+    let due_upgrade = |suspension, error| {
+        let mut shared_link = SharedLink {
+            path_health: Arc::new(PathHealth::new(Provider::Verbs, suspension)),
+            first_endpoint_index: 1,
+            next_upgrade_time: Some(Instant::now()),
+            ..SharedLink::default()
+        };
+        let health = &shared_link.path_health;
+        health.record_disconnect(&endpoints[0], Some(error));
+        health.record_success(&endpoints[1], &endpoints);
+        let upgrade = shared_link.take_due_upgrade(&config);
+        (
+            upgrade.map(|(index, _)| index),
+            shared_link.next_upgrade_time.is_some(),
+        )
+    };
+    let broken = ConnectionError::PeerGone;
+    assert_eq!(due_upgrade(LONG_TIMEOUT, broken), (None, true));
+    assert_eq!(due_upgrade(Duration::ZERO, broken), (Some(0), true));
+    let closed = ConnectionError::PeerClosed;
+    assert_eq!(due_upgrade(Duration::ZERO, closed), (None, false));
 }
 
 #[tokio::test]
