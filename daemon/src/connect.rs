@@ -194,14 +194,20 @@ async fn connect_with_scope(section: &ClusterSection, scope: ConfigScope) -> Res
             section.key_file.display()
         )
     } else if let Some(outage) = Outage::detect(&unconnected(section)?).await {
-        format!(
-            "{outage}; check that all are running and reachable (a single-machine cluster is \
-             started with `tenfour up`)"
-        )
+        format!("{outage}; {}", outage_hint(&section.key_file))
     } else {
         format!("failed to connect to the metadata replicas at {replica_list}")
     };
     Err(anyhow::Error::new(error).context(message))
+}
+
+/// Only `tenfour up` keeps the cluster key next to its replicas' directories.
+fn outage_hint(key_file: &Path) -> &'static str {
+    if key_file.with_file_name("meta-1").is_dir() {
+        "if the cluster is stopped, start it with `tenfour up`"
+    } else {
+        "check that all are running and reachable"
+    }
 }
 
 /// Like [`connect`], but retries for up to `max_wait`, until a replica responds and the cluster is
@@ -270,6 +276,15 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
     use tenfour_rdma::{ClusterKey, handshake};
     use tokio::net::TcpListener;
+
+    #[test]
+    fn only_a_cluster_of_tenfour_up_is_told_to_run_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let key_file = dir.path().join("cluster.key");
+        assert!(!outage_hint(&key_file).contains("tenfour up"));
+        std::fs::create_dir(dir.path().join("meta-1")).unwrap();
+        assert!(outage_hint(&key_file).contains("tenfour up"));
+    }
 
     #[tokio::test]
     async fn misconfiguration_backs_off_and_is_reported() {

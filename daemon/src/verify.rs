@@ -3,6 +3,7 @@
 
 use anyhow::Result;
 use futures::future::LocalBoxFuture;
+use std::collections::BTreeSet;
 use tenfour_gateway::Gateway;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::IndexQuery;
@@ -10,6 +11,7 @@ use tenfour_metadata_client::api::index::{STRIPE_STATES_MAX, StripeState};
 use tenfour_metadata_client::api::queries;
 use tenfour_placement::{ClusterMap, NodeState};
 use tenfour_report::stripes::fetch_stripe_page;
+use tenfour_types::level::DURABLE_BACKUPS_LEVEL;
 use tenfour_types::{ShardIndex, StripeRow};
 
 /// Number of stripe rows fetched and verified per batch. A row is the metadata service's record of
@@ -58,6 +60,44 @@ pub fn verify_all_stripes(gateway: &Gateway) -> LocalBoxFuture<'_, Result<WidthS
             }
         }
         Ok(summary)
+    })
+}
+
+/// The result of [`verify_backups`].
+#[derive(Clone, Debug)]
+pub struct BackupSummary {
+    pub count: usize,
+    /// The backups that have missing or damaged shards.
+    pub degraded_numbers: Vec<u64>,
+}
+
+/// Verifies the retained metadata backups. Returns `None` below the level from which they are
+/// repaired. Backups that expire meanwhile are not counted.
+#[inline(never)]
+pub fn verify_backups(gateway: &Gateway) -> LocalBoxFuture<'_, Result<Option<BackupSummary>>> {
+    Box::pin(async move {
+        let metadata = gateway.metadata();
+        if metadata.level() < DURABLE_BACKUPS_LEVEL {
+            return Ok(None);
+        }
+        let catalog = metadata.cluster_query(queries::Backups).await?;
+        let mut numbers: BTreeSet<u64> = catalog
+            .retained
+            .iter()
+            .map(|backup| backup.number)
+            .collect();
+        metadata.refresh_map().await?;
+        let missing_counts = gateway.count_missing_backup_shards(&numbers).await;
+        let series = metadata.cluster_query(queries::BackupSeries).await?;
+        numbers.retain(|number| !series.is_obsolete(*number));
+        // Only the audit reads the catalogues, and so notices a stripe that has lost all its shards.
+        let is_degraded = |number: &u64| {
+            missing_counts.get(number) != Some(&0) || series.audit.unrestorable.contains(number)
+        };
+        Ok(Some(BackupSummary {
+            count: numbers.len(),
+            degraded_numbers: numbers.into_iter().filter(is_degraded).collect(),
+        }))
     })
 }
 

@@ -220,7 +220,7 @@ groups:
         for: 30m
         labels: {severity: ticket}
         annotations:
-          summary: A backup of the metadata cannot be restored
+          summary: A backup of the metadata lacks shards, or cannot be restored
           description: "Run `tenfour status` for the details, and what to do."
       - alert: TenfourNodeCloned
         expr: tenfour_health_finding{kind="cloned_node"} > 0

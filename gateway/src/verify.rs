@@ -1,6 +1,8 @@
 //! Asks storage nodes to read shards from disk and verify them. Used by operator commands and
 //! demos. Damaged shards are not repaired.
 
+mod backups;
+
 use crate::gateway::Gateway;
 use crate::nodes::NodeRegistry;
 use futures::future::join_all;

@@ -156,6 +156,8 @@ async fn remove_obsolete_backups<M: RecordMemory>(
         let obsolete_keys: Vec<ShardKey> = obsolete_keys.collect();
         if !obsolete_keys.is_empty() {
             let obsolete_count = obsolete_keys.len();
+            let mut damaged_keys = obsolete_keys.clone();
+            damaged_keys.retain(|key| store.is_marked_damaged(key));
             if let Err(error) = store.delete_async(obsolete_keys).await {
                 tracing::warn!(
                     target_id = %store.id(),
@@ -165,6 +167,12 @@ async fn remove_obsolete_backups<M: RecordMemory>(
                 break;
             }
             removed_count += obsolete_count;
+            for key in damaged_keys {
+                // Ignore errors: if the disk is failing, its store reports that itself.
+                let _ = store
+                    .run_blocking(move |store| store.mark_unreferenced(&key))
+                    .await;
+            }
         }
         cursor = next_cursor;
         if cursor.is_none() {
@@ -175,7 +183,7 @@ async fn remove_obsolete_backups<M: RecordMemory>(
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
     use crate::disk::{AlignedBuffer, Faults, FaultyDisk};
     use crate::store::{DiskSettings, MetadataIncarnation, VerifiedRecord};
@@ -184,6 +192,14 @@ mod tests {
     use tenfour_metadata_client::api::{BackupCatalog, BackupInfo};
     use tenfour_types::record::{ShardHeader, payload_offset_bytes, record_bytes, shard_digest};
     use tenfour_types::{ClusterId, Epoch, NodeId};
+
+    pub(crate) const SETTINGS: DiskSettings = DiskSettings {
+        cluster: ClusterId([9; 16]),
+        node: NodeId(3),
+        disk_id: DiskId(7),
+        capacity_bytes: 16 << 20,
+        segment_bytes: 1 << 20,
+    };
 
     /// Builds the on-disk record of one shard of the given backup.
     fn backup_shard_record(backup_number: u64) -> VerifiedRecord<AlignedBuffer> {
@@ -209,15 +225,8 @@ mod tests {
     }
 
     /// Creates a store on `disk` that holds four shards, one each for backups 2 to 5.
-    async fn create_store(disk: FaultyDisk) -> Arc<DiskStore<AlignedBuffer>> {
-        let settings = DiskSettings {
-            cluster: ClusterId([9; 16]),
-            node: NodeId(3),
-            disk_id: DiskId(7),
-            capacity_bytes: 16 << 20,
-            segment_bytes: 1 << 20,
-        };
-        let store = Arc::new(DiskStore::create(disk, settings, Arc::new(|_| {})).unwrap());
+    pub(crate) async fn create_store(disk: FaultyDisk) -> Arc<DiskStore<AlignedBuffer>> {
+        let store = Arc::new(DiskStore::create(disk, SETTINGS, Arc::new(|_| {})).unwrap());
         for backup_number in [2, 3, 4, 5] {
             store
                 .store_async(backup_shard_record(backup_number))

@@ -9,12 +9,14 @@
 //!
 //! Invariant: a disk is reported as unverified from when it opens until its check has finished.
 
+mod findings;
 mod segments;
 
 use crate::OpenDisks;
 use crate::config::{DiskConfig, NodeConfig};
 use crate::missing_shards::MissingShardScan;
 use crate::store::DiskStore;
+use futures::future::join_all;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,6 +27,7 @@ use tenfour_metadata_client::jobs::{BackgroundTask, JobKind};
 use tenfour_placement::{ClusterMap, Slot};
 use tenfour_rdma::Buffer;
 use tenfour_types::bugs::{Bug, is_planted};
+use tenfour_types::level::DISK_PROGRESS_LEVEL;
 use tenfour_types::shard_service::ShardError;
 use tenfour_types::{DiskId, Scaled};
 use tokio::sync::watch;
@@ -79,6 +82,8 @@ struct DiskChecker {
     open_disks: watch::Receiver<OpenDisks>,
     /// Has no entry for a disk that has only just opened.
     trust_by_disk: Mutex<BTreeMap<DiskId, DiskTrust>>,
+    /// The disks whose saved [`findings`] have been queued for repair again.
+    disks_with_restored_findings: Mutex<BTreeSet<DiskId>>,
     check_requests: watch::Sender<()>,
 }
 
@@ -95,6 +100,7 @@ impl DiskChecks {
             previous_claim,
             open_disks,
             trust_by_disk: Mutex::default(),
+            disks_with_restored_findings: Mutex::default(),
             check_requests: watch::Sender::new(()),
         });
         Self {
@@ -112,13 +118,25 @@ impl DiskChecks {
     /// warning at every restart.
     pub async fn wait_until_settled(&self, limit: Duration) {
         let deadline = Instant::now() + limit;
-        while Instant::now() < deadline
-            && self
-                .unverified_disks()
-                .iter()
-                .any(|disk| !disk.is_incomplete)
-        {
+        let checker = &self.checker;
+        let is_undecided = |(config, store): (&DiskConfig, Arc<DiskStore<Buffer>>)| {
+            checker.trust(config, &store) == DiskTrust::Unverified
+                || !checker
+                    .disks_with_restored_findings
+                    .lock()
+                    .contains(&config.id)
+        };
+        while Instant::now() < deadline && checker.functional_disks().any(is_undecided) {
             sleep(SETTLE_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Saves the bad shards that were found in the last moments before the disks were closed.
+    pub async fn save_findings(&self) {
+        if self.checker.metadata.level() >= DISK_PROGRESS_LEVEL {
+            let disks = self.checker.open_disks.borrow().clone();
+            let stores = disks.values().filter(|store| !store.is_poisoned());
+            join_all(stores.map(findings::save_now)).await;
         }
     }
 
@@ -203,7 +221,7 @@ impl DiskChecker {
                     let config = config.clone();
                     let store = Arc::clone(store);
                     job.spawn(move || {
-                        Arc::clone(&checker).check_forever(config.clone(), Arc::clone(&store))
+                        Arc::clone(&checker).watch_disk(config.clone(), Arc::clone(&store))
                     })
                 });
             }
@@ -213,18 +231,33 @@ impl DiskChecker {
         }
     }
 
-    async fn check_forever(self: Arc<Self>, config: DiskConfig, store: Arc<DiskStore<Buffer>>) {
-        let mut requests = self.check_requests.subscribe();
-        let mut follow_up_delays = [].iter();
+    async fn watch_disk(self: Arc<Self>, config: DiskConfig, store: Arc<DiskStore<Buffer>>) {
+        let requests = self.check_requests.subscribe();
         if self.trust(&config, &store) == DiskTrust::Verified
             && !config.may_create
             && store.run_blocking(DiskStore::has_short_segment).await == Ok(true)
         {
             self.set_trust(config.id, DiskTrust::Incomplete);
         }
+        let saved_keys = findings::restore(&store).await;
+        self.disks_with_restored_findings.lock().insert(config.id);
+        tokio::select! {
+            biased;
+            never = findings::save_forever(&store, &self.metadata, saved_keys) => match never {},
+            () = self.check_forever(&config, &store, requests) => {}
+        }
+    }
+
+    async fn check_forever(
+        &self,
+        config: &DiskConfig,
+        store: &Arc<DiskStore<Buffer>>,
+        mut requests: watch::Receiver<()>,
+    ) {
+        let mut follow_up_delays = [].iter();
         loop {
-            if self.trust(&config, &store) != DiskTrust::Verified {
-                self.check_and_await_repair(&config, &store).await;
+            if self.trust(config, store) != DiskTrust::Verified {
+                self.check_and_await_repair(config, store).await;
                 follow_up_delays = FOLLOW_UP_DELAYS.iter();
             }
             let is_requested = match follow_up_delays.next() {
@@ -234,7 +267,7 @@ impl DiskChecker {
             if is_requested {
                 self.set_trust(config.id, DiskTrust::Unverified);
             } else {
-                self.check_and_await_repair(&config, &store).await;
+                self.check_and_await_repair(config, store).await;
             }
         }
     }
@@ -297,9 +330,12 @@ impl DiskChecker {
             }
         }
         if self.trust(config, store) == DiskTrust::Incomplete {
+            // The stripe table does not have the shards of metadata backups.
+            store.request_backup_audit();
             // The scan leaves moving slots to repair, which goes through all their shards.
             wait_until(|| {
                 store.pending_repair_count() == 0
+                    && store.backup_audit_request_count() == 0
                     && !is_any_move_unfinished(&map_at_start, &self.metadata.map(), disk_id)
             })
             .await;

@@ -20,7 +20,8 @@ pub use nodes::NodeAddress;
 
 use crate::peer::FetchError;
 use crate::store::{CopyPage, OfflineDiskStore, OpenError, ShardKey, StoredCopy};
-use std::collections::BTreeMap;
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
 use std::ops::Range;
 use std::path::PathBuf;
@@ -86,6 +87,14 @@ pub struct RecoveryDisks {
     cluster: ClusterId,
     cluster_key: ClusterKey,
     sources: Vec<Box<dyn RecoverySource>>,
+    unreadable_shards: Mutex<BTreeMap<DiskId, UnreadableShards>>,
+}
+
+/// The shards of backups that a disk lists, but that could not be read.
+#[derive(Debug, Default)]
+pub struct UnreadableShards {
+    pub keys: BTreeSet<ShardKey>,
+    pub last_error: String,
 }
 
 /// Why a stripe cannot be read.
@@ -153,6 +162,7 @@ impl RecoveryDisks {
                 cluster,
                 cluster_key,
                 sources,
+                unreadable_shards: Mutex::default(),
             },
             open_failures,
         )
@@ -161,6 +171,11 @@ impl RecoveryDisks {
     /// Returns the number of open disks.
     pub fn disk_count(&self) -> usize {
         self.sources.len()
+    }
+
+    /// Returns the shards that were skipped since the last call.
+    pub fn take_unreadable_shards(&self) -> BTreeMap<DiskId, UnreadableShards> {
+        std::mem::take(&mut self.unreadable_shards.lock())
     }
 
     /// Returns all backups, newest first. This call blocks.
@@ -342,15 +357,12 @@ impl RecoveryDisks {
                         readable_shard_count += 1;
                     }
                     Err(error) => {
-                        let shard_index = copy.key.index;
-                        let target_id = source.node_and_disk_id().1;
-                        tracing::warn!(
-                            stripe = %stripe_id,
-                            index = %shard_index,
-                            %target_id,
-                            %error,
-                            "failed to read a shard of a metadata backup; trying other shards"
-                        );
+                        let mut shards_by_disk = self.unreadable_shards.lock();
+                        let unreadable = shards_by_disk
+                            .entry(source.node_and_disk_id().1)
+                            .or_default();
+                        unreadable.keys.insert(copy.key);
+                        unreadable.last_error = error.to_string();
                     }
                 }
             }

@@ -1,6 +1,6 @@
 //! Reports on metadata backups.
 
-use crate::units::{ByteSize, format_age_since};
+use crate::units::{ByteSize, counted, format_age_since};
 use serde_json::{Value, json};
 use tenfour_metadata_client::api::backup::BackupAudit;
 use tenfour_metadata_client::api::{BackupCatalog, BackupSeries, queries};
@@ -42,6 +42,31 @@ impl KeptBackups {
         Self::fetch(metadata).await.unwrap_or_default()
     }
 
+    /// Whether a restorable backup lacks shards that no unreachable disk can bring back.
+    pub fn has_lost_shards(&self) -> bool {
+        self.audit.degraded_count > 0 && self.audit.unreachable_disks.is_empty()
+    }
+
+    /// Returns a line for each problem that [`Self::to_text`] shows, with what to do.
+    pub fn describe_problems(&self) -> Vec<String> {
+        let mut lines = Vec::new();
+        if self.unrestorable_count > 0 {
+            lines.push(format!(
+                "{} of the metadata backups cannot be restored: bring back any disks that are \
+                 missing, and take a new one with `tenfour admin backup-metadata`",
+                self.unrestorable_count
+            ));
+        }
+        if self.audit.degraded_count > 0 {
+            lines.push(format!(
+                "shards of {} are missing: if repair does not rebuild them, start the nodes that \
+                 are down, or add space",
+                counted(self.audit.degraded_count, "metadata backup")
+            ));
+        }
+        lines
+    }
+
     /// Formats the backup line of `tenfour status`.
     pub fn to_text(&self) -> String {
         let retained = &self.restorable.retained;
@@ -61,6 +86,7 @@ impl KeptBackups {
         if self.unrestorable_count > 0 {
             let condition = match self.audit.unreachable_disks.len() {
                 0 => String::new(),
+                1 => " while 1 disk is unreachable".to_owned(),
                 disk_count => format!(" while {disk_count} disks are unreachable"),
             };
             parts.push(format!(

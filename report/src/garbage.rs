@@ -1,6 +1,7 @@
 //! Reports garbage collection progress.
 
 use crate::gateways::{GatewayLease, gateway_leases};
+use crate::units::counted;
 use serde_json::json;
 use tenfour_metadata_client::api::cluster::{ClusterStatus, GcProgress};
 
@@ -44,10 +45,10 @@ pub fn to_text(status: &ClusterStatus) -> String {
     );
     if total.disks_suspended > 0 {
         text += &format!(
-            "\nGARBAGE IS NOT COLLECTED on {} disks: the metadata was restored or replaced since \
+            "\nGARBAGE IS NOT COLLECTED on {}: the metadata was restored or replaced since \
              garbage collection last ran on them. If the current metadata is correct, run `tenfour admin collect \
              resume`",
-            total.disks_suspended
+            counted(total.disks_suspended, "disk")
         );
     }
     if total.copies_unknown > 0 {

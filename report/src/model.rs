@@ -110,8 +110,7 @@ pub struct ClusterHealth {
     /// The replication queue of each replicated bucket; `None` if the queues could not be read.
     pub replication: Option<ReplicationByBucket>,
     pub imports: Vec<ImportStatus>,
-    /// Number of retained metadata backups that cannot be restored.
-    pub unrestorable_backup_count: usize,
+    pub backups: KeptBackups,
 }
 
 impl ClusterHealth {
@@ -161,7 +160,7 @@ impl ClusterHealth {
                 limits.response_timeout,
                 KeptBackups::fetch_or_empty(metadata),
             );
-            health.unrestorable_backup_count = backups.await.unwrap_or_default().unrestorable_count;
+            health.backups = backups.await.unwrap_or_default();
             let mut available_groups = Vec::new();
             for (group, is_responsive) in groups.into_iter().zip(is_responsive_by_group) {
                 let group_list = if is_responsive {
@@ -216,7 +215,7 @@ impl ClusterHealth {
             event_backlogs: BTreeMap::new(),
             replication: Some(ReplicationByBucket::new()),
             imports: Vec::new(),
-            unrestorable_backup_count: 0,
+            backups: KeptBackups::default(),
             status,
             silent_node_ids,
             effective_map: map,

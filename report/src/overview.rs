@@ -11,8 +11,8 @@ use crate::rebalancing::{RemainingMoves, nodes_awaiting_admission};
 use crate::space::SpaceUsage;
 use crate::verdict::Verdict;
 use crate::{
-    ReportError, backups, events, garbage, gateways, handles, links, locations, repair,
-    replication, scrub, space, splitting,
+    ReportError, events, garbage, gateways, handles, links, locations, repair, replication, scrub,
+    space, splitting,
 };
 use futures::future::BoxFuture;
 use serde_json::{Value, json};
@@ -37,7 +37,6 @@ pub struct Overview {
     pub health: ClusterHealth,
     /// The feature levels of the cluster and its processes.
     pub feature_level: LevelStatus,
-    pub backups: backups::KeptBackups,
     /// Progress of lifecycle expiration.
     pub lifecycle: LifecycleProgress,
     /// Progress of rebalancing.
@@ -60,10 +59,9 @@ impl Overview {
             } else {
                 HealthTimeLimits::for_polling()
             };
-            let (health, feature_level, backups, lifecycle, splits, group_locations) = futures::join!(
+            let (health, feature_level, lifecycle, splits, group_locations) = futures::join!(
                 ClusterHealth::collect(metadata, limits),
                 metadata.refresh_level(),
-                backups::KeptBackups::fetch_or_empty(metadata),
                 LifecycleProgress::fetch(metadata),
                 splitting::fetch_split_status(metadata),
                 locations::fetch_group_locations(metadata),
@@ -92,7 +90,6 @@ impl Overview {
             Ok(Self {
                 health,
                 feature_level,
-                backups,
                 lifecycle,
                 remaining_moves,
                 splits,
@@ -111,7 +108,7 @@ impl Overview {
         } = &self.health;
         let map = &status.map;
         let mut verdict = Verdict::new(&self.health);
-        if self.backups.restorable.newest().is_none() {
+        if self.health.backups.restorable.newest().is_none() {
             verdict
                 .details
                 .push("there is no backup of the metadata yet".to_owned());
@@ -137,7 +134,7 @@ impl Overview {
             "waiting": nodes_awaiting_admission(map),
             "handles": handles::as_json(status),
             "leases": gateways::as_json(status),
-            "metadata_backup": self.backups.as_json(),
+            "metadata_backup": self.health.backups.as_json(),
             "metadata_groups": health_per_group(&self.health.metadata_status).map(|group| group.as_json()).collect::<Vec<_>>(),
             "broken_links": links::broken_links_json(&status.links),
             "wrong_clocks": links::wrong_clocks_json(&status.links),

@@ -2,7 +2,7 @@
 
 use crate::jobs::is_paused;
 use crate::links::list_processes;
-use crate::units::format_elapsed;
+use crate::units::{counted, format_elapsed};
 use serde_json::{Value, json};
 use std::time::Duration;
 use tenfour_metadata_client::api::cluster::{ClusterStatus, RepairProgress};
@@ -78,14 +78,15 @@ pub(crate) fn describe_stall(status: &ClusterStatus) -> Option<String> {
         .filter_map(|(id, _)| Some(status.repair.get(&id)?.shards_left))
         .sum();
     Some(format!(
-        "repair has made no progress on {} for {}, with {shards_left} shards left: check for full \
+        "repair has made no progress on {} for {}, with {} left: check for full \
          disks, nodes that are down and a low `tenfour job limit`, and see the nodes' logs",
         list_processes(
             stalled_nodes(status)
                 .map(|(id, _)| id.to_string())
                 .collect()
         ),
-        format_elapsed(idle.as_secs())
+        format_elapsed(idle.as_secs()),
+        counted(shards_left, "shard")
     ))
 }
 
@@ -156,7 +157,11 @@ pub fn to_text(status: &ClusterStatus) -> String {
         .filter(|progress| progress.shards_left > 0)
         .count();
     let to_mib = |bytes: u64| bytes as f64 / (1 << 20) as f64;
-    let shards_left = total.shards_left;
+    let work_left = format!(
+        "{} left on {}",
+        counted(total.shards_left, "shard"),
+        counted(repairing_node_count, "node")
+    );
     let activity_text = match RepairState::of(status) {
         RepairState::Paused => "paused, so the shards left are not counted".to_owned(),
         RepairState::Idle => "nothing to do".to_owned(),
@@ -165,11 +170,11 @@ pub fn to_text(status: &ClusterStatus) -> String {
             Vec::from_iter(down_nodes(status).map(|id| id.to_string())).join(", ")
         ),
         RepairState::Stalled => format!(
-            "{shards_left} shards left on {repairing_node_count} nodes, NO progress on {} of them",
+            "{work_left}, NO progress on {} of them",
             stalled_nodes(status).count()
         ),
         RepairState::Running => format!(
-            "{shards_left} shards left on {repairing_node_count} nodes, {:.1} MiB/s now",
+            "{work_left}, {:.1} MiB/s now",
             to_mib(total.bytes_per_second)
         ),
     };

@@ -13,6 +13,13 @@ const SIZE_UNITS: [(&str, u64); 5] = [
     ("B", 1),
 ];
 
+/// Formats a count with its noun, which must form its plural with an s: `1 node`, `2 nodes`.
+pub fn counted(count: impl fmt::Display, noun: &str) -> String {
+    let count = count.to_string();
+    let ending = if count == "1" { "" } else { "s" };
+    format!("{count} {noun}{ending}")
+}
+
 /// Error from parsing a size or a duration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UnitError {

@@ -17,6 +17,7 @@ use crate::disks::describe_offline_disks;
 use crate::gateways::describe_silent_gateways;
 use crate::model::ClusterHealth;
 use crate::rebalancing::describe_nodes_awaiting_admission;
+use crate::space::RepairShortfall;
 use crate::writes::{WriteFailure, find_write_failures};
 use crate::{disks, events, jobs, links, repair, replication, slow_disks};
 use serde_json::{Value, json};
@@ -55,7 +56,7 @@ pub struct Verdict {
     pub worst_severity: Severity,
     /// The text of the worst finding.
     pub summary: String,
-    /// All findings, worst first. There is always one about the nodes.
+    /// All findings, worst first. There is always at least one.
     pub findings: Vec<(FindingKind, Severity, String)>,
     /// One line for each disk, node, gateway, notification target or replicated bucket that needs
     /// attention.
@@ -87,6 +88,20 @@ impl Verdict {
             summary,
             findings,
             details,
+        }
+    }
+
+    /// Returns the verdict on a cluster whose metadata service is down, so that no check can run.
+    pub fn of_outage(summary: String) -> Self {
+        Self {
+            worst_severity: Severity::Critical,
+            findings: vec![(
+                FindingKind::MetadataReplicas,
+                Severity::Critical,
+                summary.clone(),
+            )],
+            summary,
+            details: Vec::new(),
         }
     }
 
@@ -123,7 +138,7 @@ fn run_check(kind: FindingKind, health: &ClusterHealth) -> Vec<Finding> {
         FindingKind::WritesFail => check_writes(health),
         FindingKind::MetadataReplicas => Vec::from_iter(metadata::check_replicas(health)),
         FindingKind::MetadataSpace => Vec::from_iter(metadata::check_space(health)),
-        FindingKind::UnrestorableBackup => warnings(metadata::describe_lost_backups(health)),
+        FindingKind::UnrestorableBackup => warnings(health.backups.describe_problems()),
         FindingKind::ClonedNode => warnings(disks::describe_cloned_nodes(status)),
         FindingKind::UnverifiedDisk => warnings(disks::describe_unverified_disks(status)),
         FindingKind::BrokenLink => processes::check_links(&status.links),
@@ -132,7 +147,10 @@ fn run_check(kind: FindingKind, health: &ClusterHealth) -> Vec<Finding> {
         FindingKind::JobFailing => warnings(jobs::describe_failing(&status.jobs)),
         FindingKind::JobPanicked => warnings(jobs::describe_panics(&status.jobs)),
         FindingKind::Maintenance => warnings(jobs::describe_maintenance(&status.jobs)),
-        FindingKind::RepairStalled => warnings(repair::describe_stall(status)),
+        FindingKind::RepairStalled => match RepairShortfall::of(status) {
+            Some(shortfall) => warnings([shortfall.describe(&status.map)]),
+            None => warnings(repair::describe_stall(status)),
+        },
         FindingKind::ProcessWarning => warnings(links::describe_notices(&status.links, true)),
         FindingKind::MetadataRack => warnings(metadata::describe_shared_rack(health)),
         FindingKind::Space => Vec::from_iter(storage::check_space(status)),

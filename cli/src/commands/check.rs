@@ -13,6 +13,7 @@ use tenfour_report::disks::{describe_offline_disks, unverified_disks};
 use tenfour_report::model::{ClusterHealth, HealthTimeLimits};
 use tenfour_report::quorum::unless_outage;
 use tenfour_report::repair;
+use tenfour_report::units::counted;
 use tenfour_report::writes::find_write_failures;
 use tenfour_types::{NodeId, Scaled};
 
@@ -102,17 +103,34 @@ fn evaluate_health(health: &ClusterHealth, required: RequiredTolerance) -> Resul
     let machine_losses = machine_losses.unwrap_or(0);
     let disk_losses = health.tolerance.unwrap_or_default().disk_losses;
     let mut summary = format!(
-        "can tolerate {machine_losses} more {machine_noun} failures and {} metadata replica failures",
-        health.tolerated_replica_failures().unwrap_or(0)
+        "can tolerate {} and {}",
+        more_failures(machine_losses, machine_noun),
+        counted(
+            health.tolerated_replica_failures().unwrap_or(0),
+            "metadata replica failure"
+        )
     );
     if required.disk_failures.is_some() || disk_losses != machine_losses {
-        summary += &format!("; can tolerate {disk_losses} more disk failures");
+        summary += &format!("; can tolerate {}", more_failures(disk_losses, "disk"));
     }
     summary += &failures_suffix;
     if health.is_single_host() {
         summary += "; all nodes share one host, whose loss is not tolerated";
     }
     Ok(summary)
+}
+
+fn more_failures(count: usize, noun: &str) -> String {
+    counted(count, &format!("more {noun} failure"))
+}
+
+fn describe_shortfall(noun: &str, tolerated_count: usize, required_count: usize) -> String {
+    let tolerated = match tolerated_count {
+        0 => format!("no more {noun} failures"),
+        _ => format!("only {}", more_failures(tolerated_count, noun)),
+    };
+    let verb = if required_count == 1 { "is" } else { "are" };
+    format!("can tolerate {tolerated}, but {required_count} {verb} required")
 }
 
 /// Returns the name of the machines that the check counts, and how many may be lost.
@@ -154,11 +172,16 @@ fn find_missing_tolerance(health: &ClusterHealth, required: RequiredTolerance) -
     ];
     for (noun, tolerated_count, required_count) in tolerated_and_required {
         if tolerated_count < required_count {
-            return Some(format!(
-                "the cluster can tolerate only {tolerated_count} more {noun} failures, but \
-                 {required_count} are required"
-            ));
+            let shortfall = describe_shortfall(noun, tolerated_count, required_count);
+            return Some(format!("the cluster {shortfall}"));
         }
+    }
+    if let Some(tolerated_count) = health.backups.audit.node_tolerance.map(usize::from)
+        && tolerated_count < required.node_failures
+        && health.backups.has_lost_shards()
+    {
+        let shortfall = describe_shortfall("node", tolerated_count, required.node_failures);
+        return Some(format!("a metadata backup with missing shards {shortfall}"));
     }
     let unverified_disks = Vec::from_iter(unverified_disks(&health.status));
     let unverified_nodes = BTreeSet::from_iter(unverified_disks.iter().map(|(node, _)| node));
@@ -167,8 +190,8 @@ fn find_missing_tolerance(health: &ClusterHealth, required: RequiredTolerance) -
             < required.disk_failures.unwrap_or(0)
     {
         return Some(format!(
-            "fault tolerance is unknown until {} disks have been checked for lost shards",
-            unverified_disks.len()
+            "fault tolerance is unknown until the check of {} for lost shards has finished",
+            counted(unverified_disks.len(), "disk")
         ));
     }
     let is_unknown =
@@ -337,12 +360,12 @@ mod tests {
             |down_count| health_with_three_replicas(build_cluster_status(14, 14, down_count));
         assert_eq!(
             run_check(&health_with_nodes_down(0), 4, None).unwrap(),
-            "can tolerate 4 more node failures and 1 metadata replica failures"
+            "can tolerate 4 more node failures and 1 metadata replica failure"
         );
         assert!(
             run_check(&health_with_nodes_down(2), 2, None)
                 .unwrap()
-                .ends_with("replica failures; down: n1, n2")
+                .ends_with("replica failure; down: n1, n2")
         );
         assert_eq!(
             failure_message(&health_with_nodes_down(2), 3),
@@ -372,6 +395,18 @@ mod tests {
     }
 
     #[test]
+    fn check_fails_if_a_backup_has_lost_too_many_shards() {
+        let mut health = health_with_three_replicas(build_cluster_status(14, 14, 0));
+        health.backups.audit.degraded_count = 1;
+        health.backups.audit.node_tolerance = Some(0);
+        assert!(run_check(&health, 0, None).is_ok());
+        assert_eq!(
+            failure_message(&health, 1),
+            "a metadata backup with missing shards can tolerate no more node failures, but 1 is required"
+        );
+    }
+
+    #[test]
     fn check_does_not_rely_on_a_disk_that_is_being_verified() {
         let mut status = build_cluster_status(14, 14, 0);
         let disk = UnverifiedDisk {
@@ -395,11 +430,11 @@ mod tests {
         assert!(
             run_check(&single_host_health, 0, Some(1))
                 .unwrap()
-                .ends_with("; can tolerate 1 more disk failures")
+                .ends_with("; can tolerate 1 more disk failure")
         );
         assert_eq!(
             run_check(&single_host_health, 0, Some(2)).unwrap_err(),
-            "the cluster can tolerate only 1 more disk failures, but 2 are required"
+            "the cluster can tolerate only 1 more disk failure, but 2 are required"
         );
         assert!(
             run_check(&single_host_health, 0, None).is_ok()
@@ -440,7 +475,7 @@ mod tests {
             [NodeId(2), NodeId(3)].into(),
             build_metadata_status(3, 3),
         );
-        let expected = "the cluster can tolerate only 1 more node failures, but 2 are required; down: n1; no \
+        let expected = "the cluster can tolerate only 1 more node failure, but 2 are required; down: n1; no \
              heartbeat since the check started: n2, n3";
         assert_eq!(failure_message(&health_with_silent_nodes, 2), expected);
     }
@@ -500,7 +535,7 @@ mod tests {
             };
         assert_eq!(
             failure_message(&health_with_stripe_redundancy(1, 0, true), 2),
-            "the cluster can tolerate only 1 more node failures, but 2 are required"
+            "the cluster can tolerate only 1 more node failure, but 2 are required"
         );
         assert_eq!(
             failure_message(&health_with_stripe_redundancy(1, 1, true), 0),

@@ -17,8 +17,8 @@ use used_ids::UsedIds;
 use tenfour_daemon::report::counters::{self, Counters};
 use tenfour_daemon::report::keys;
 use tenfour_kms::keyring::Keyring;
-use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::Config;
+use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_ops::dates::iso_date;
 use tenfour_placement::{Node, NodeState};
 use tenfour_report::disks::describe_offline_disks;
@@ -26,7 +26,7 @@ use tenfour_report::health::node_state_label;
 use tenfour_report::metadata_groups::{MetadataGroupHealth, health_per_group};
 use tenfour_report::model::ClusterHealth;
 use tenfour_report::overview::{Overview, ScanDepth};
-use tenfour_report::quorum::unless_outage;
+use tenfour_report::quorum::{Outage, unless_outage};
 use tenfour_report::space::SpaceUsage;
 use tenfour_report::verdict::Verdict;
 use tenfour_report::{garbage, level, locations, repair, scrub, space, splitting, stripes};
@@ -76,6 +76,29 @@ pub async fn run(session: &Session, arguments: StatusArguments) -> Result<()> {
     if let Some(required_tolerance) = arguments.required_tolerance() {
         return check::run(session, required_tolerance).await;
     }
+    let result = print_report(session, &arguments).await;
+    result.inspect_err(|error| session.set_result(failure_json(error, is_outage(error))))
+}
+
+fn is_outage(error: &anyhow::Error) -> bool {
+    error.is::<Outage>()
+        || error
+            .downcast_ref()
+            .is_some_and(MetadataError::is_retryable)
+}
+
+/// Returns what `--json` prints if there is no report: the field `health`, and the error.
+pub(super) fn failure_json(error: &anyhow::Error, is_outage: bool) -> Value {
+    let sentence = format!("{error:#}");
+    let health = if is_outage {
+        Verdict::of_outage(sentence.clone()).as_json()
+    } else {
+        json!({ "state": "unknown", "sentence": sentence, "notes": [], "findings": [] })
+    };
+    json!({ "health": health, "error": sentence })
+}
+
+async fn print_report(session: &Session, arguments: &StatusArguments) -> Result<()> {
     let metadata = session.metadata().await?;
     let report = unless_outage(&metadata, StatusReport::collect(&metadata, session)).await??;
     let used_ids = UsedIds::fetch(&metadata).await?;
@@ -163,7 +186,7 @@ impl StatusReport {
         for line in tenfour_report::handles::to_text(status) {
             session.print(line);
         }
-        session.print(overview.backups.to_text());
+        session.print(overview.health.backups.to_text());
         session.print(scrub::to_text(
             &scrub::total_progress(status),
             is_paused(&status.jobs, JobKind::Scrub),
@@ -454,5 +477,21 @@ fn print_counter_summary(session: &Session, counters: &Counters) {
             counter_value("gpu_not_chosen"),
             counter_value("gpu_lost")
         );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn outage_is_critical_in_json_and_other_errors_are_unknown() {
+        let state = |error: anyhow::Error| {
+            failure_json(&error, is_outage(&error))["health"]["state"].clone()
+        };
+        let unavailable = anyhow::Error::new(MetadataError::Unavailable(String::new()));
+        assert_eq!(state(unavailable.context("connecting")), "critical");
+        assert_eq!(state(Outage::NoMajority(String::new()).into()), "critical");
+        assert_eq!(state(anyhow::anyhow!("no key file")), "unknown");
     }
 }

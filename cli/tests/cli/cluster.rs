@@ -199,7 +199,7 @@ fn unmodified_s3_clients_work() {
         return;
     };
     let temp_dir = TestDirectory::new();
-    let cluster = TestCluster::start(&temp_dir, 1, &["--nodes", "4"]);
+    let cluster = TestCluster::start(&temp_dir, 1, &["--nodes", "4", "--region", "us-east-1"]);
     let boto3_script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../gateway/tests/s3_clients.py");
     let credentials = &cluster.credentials;
     let endpoint = &cluster.endpoints[0];
@@ -710,7 +710,7 @@ fn status_check_fails_if_fault_tolerance_is_too_low() {
     wait_for_check_result(
         "2",
         0,
-        "OK: can tolerate 2 more node failures and 1 metadata replica failures; all nodes share one host, \
+        "OK: can tolerate 2 more node failures and 1 metadata replica failure; all nodes share one host, \
          whose loss is not tolerated",
     );
     wait_for_check_result(

@@ -57,7 +57,9 @@ fn status(cluster: &TestCluster) -> serde_json::Value {
 }
 
 fn is_fully_redundant(status: &serde_json::Value) -> bool {
-    status["groups"] == status["groups_at_full_width"] && status["stripes_below_full_width"] == 0
+    status["groups"] == status["groups_at_full_width"]
+        && status["stripes_below_full_width"] == 0
+        && status["metadata_backup"]["degraded"].as_u64().unwrap_or(0) == 0
 }
 
 fn wait_for_status(

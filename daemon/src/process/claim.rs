@@ -32,6 +32,8 @@ const HOLDER_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(30);
 /// Without a release, the next start merely checks the disks.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
+/// A hung disk must not keep the node from stopping.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// This process's claim on its node.
 pub(super) struct ClaimHolder<'a> {
@@ -143,8 +145,16 @@ impl<'a> ClaimHolder<'a> {
         }
     }
 
-    /// Records the final progress of the disks, which must have been closed.
+    /// Records the final progress and findings of the disks, which must have been closed.
     pub(super) async fn release(&self, checks: &DiskChecks) {
+        if timeout(SAVE_TIMEOUT.scaled(), checks.save_findings())
+            .await
+            .is_err()
+        {
+            tracing::warn!(
+                "timed out saving the list of bad shards; run `tenfour admin scrub` after the next start"
+            );
+        }
         if !self.is_held.get() {
             return;
         }

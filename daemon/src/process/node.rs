@@ -34,7 +34,7 @@ use tenfour_node::{
     RepairConfig, RepairTask, ScrubConfig, StartError, wait_for_any_disk,
 };
 use tenfour_placement::{ClusterMap, NodeState};
-use tenfour_rdma::{Fabric, ListenEndpoint, Provider};
+use tenfour_rdma::{Fabric, FabricConfigError, ListenEndpoint, Provider};
 use tenfour_report::units::now_ms;
 use tenfour_types::limits::NODE_HEARTBEAT_MS;
 use tenfour_types::{DiskId, LogLimiter, NodeId, Scaled};
@@ -147,7 +147,6 @@ async fn run_node(
                 // Exiting would make the supervisor retry, and take over when the holder reboots.
                 tracing::error!("{}", NotReadyReason::RejectedCopy(node_id.0));
                 readiness.set(Err(NotReadyReason::RejectedCopy(node_id.0)));
-                announce_ready();
                 tokio::select! {
                     shutdown_result = shutdown.as_mut() => return shutdown_result,
                     never = report_rejection_forever(&metadata, node_id) => match never {},
@@ -484,9 +483,9 @@ fn build_node_config(
 
 /// Returns the endpoints at which the node serves shards to gateways and other nodes.
 pub(super) fn listen_endpoints(node_file: &NodeFile) -> Result<Vec<ListenEndpoint>> {
-    parse_listen_option(
-        node_file.fabric.parse()?,
-        &node_file.listen,
+    let fabric: Fabric = node_file.fabric.parse()?;
+    check_listen_option(
+        fabric.cluster_listen_endpoints(&node_file.listen),
         "listen",
         "gateways",
     )
@@ -498,9 +497,8 @@ pub(super) fn client_listen_endpoints(node_file: &NodeFile) -> Result<Vec<Listen
     if node_file.client_listen.is_empty() {
         return Ok(Vec::new());
     }
-    parse_listen_option(
-        Fabric::Auto,
-        &node_file.client_listen,
+    check_listen_option(
+        Fabric::Auto.listen_endpoints(&node_file.client_listen),
         "client_listen",
         "clients",
     )
@@ -519,18 +517,15 @@ pub(super) fn client_dc_memory_bytes(node_file: &NodeFile) -> Result<usize> {
     Ok(bytes)
 }
 
-/// Expands `addresses`, the value of the configuration option `option_name`, into listen endpoints.
+/// Checks the listen endpoints to which the configuration option `option_name` was expanded.
 /// Wildcard addresses are rejected, because the endpoints are advertised to peers.
 /// `peer_description` names those peers in the error message, for example "gateways".
-fn parse_listen_option(
-    fabric: Fabric,
-    addresses: &[String],
+fn check_listen_option(
+    endpoints: Result<Vec<ListenEndpoint>, FabricConfigError>,
     option_name: &str,
     peer_description: &str,
 ) -> Result<Vec<ListenEndpoint>> {
-    let endpoints = fabric
-        .listen_endpoints(addresses)
-        .with_context(|| format!("invalid `{option_name}` option"))?;
+    let endpoints = endpoints.with_context(|| format!("invalid `{option_name}` option"))?;
     for ListenEndpoint { endpoint, .. } in &endpoints {
         if endpoint
             .ip()

@@ -12,13 +12,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tenfour_rdma::{ClusterKey, Domain, DomainConfig, Endpoint, OpenError, Provider};
+use tenfour_rdma::{
+    ClusterKey, ConnectError, Domain, DomainConfig, Endpoint, Fabric, OpenError, Provider,
+};
 use tenfour_types::limits::SHARD_BYTES_MAX;
 use tenfour_types::record::record_bytes;
 use tenfour_types::shard_service::{
     COPIES_PER_PAGE_MAX, DiskStatus, FromNode, Hello, ShardError, ShardRef, ToNode,
 };
-use tenfour_types::{ClusterId, DiskId, NodeId, Scaled};
+use tenfour_types::{ClusterId, DiskId, NodeId, Scaled, WireEncryption};
 use tokio::runtime::Handle;
 use tokio::sync::Mutex;
 use tokio::time::sleep;
@@ -101,6 +103,7 @@ impl RecoveryDisks {
                 cluster,
                 cluster_key,
                 sources,
+                unreadable_shards: parking_lot::Mutex::default(),
             },
             failures,
         ))
@@ -116,7 +119,8 @@ pub(super) fn open_domain_for_nodes(
     let endpoints = || addresses.iter().flat_map(|address| &address.endpoints);
     let mut providers: Vec<Provider> = Vec::new();
     for provider in endpoints().map(Endpoint::provider) {
-        if !providers.contains(&provider) {
+        let is_admitted = Fabric::Auto.admits(provider, WireEncryption::of_process());
+        if is_admitted && !providers.contains(&provider) {
             providers.push(provider);
         }
     }
@@ -136,14 +140,21 @@ pub(super) fn open_domain_for_nodes(
 pub(super) enum ListDisksError {
     #[error("this host does not support the transport of any of the node's endpoints")]
     NoUsableEndpoint,
-    #[error(
-        "failed to connect to {endpoint}: {error}. A node accepts recovery connections only after \
-         it has run for 10 s without the metadata service, and only if it runs the same version \
-         as this command"
-    )]
+    #[error("failed to connect to {endpoint}: {error}. {}", connect_hint(.error))]
     Connect { endpoint: String, error: PeerError },
     #[error(transparent)]
     Fetch(#[from] FetchError),
+}
+
+fn connect_hint(error: &PeerError) -> &'static str {
+    match error {
+        PeerError::Connect(ConnectError::Io(_) | ConnectError::Timeout) => {
+            "Check that the node is running and reachable; if it was just started, try again in 10 s"
+        }
+        _ => {
+            "Check that the node has the same cluster key, and runs the same version as this command"
+        }
+    }
 }
 
 /// Connects to the first of the node's endpoints that works.
@@ -390,5 +401,17 @@ impl RecoverySource for RemoteDisk {
             .runtime
             .block_on(self.fetch_payload(copy))
             .map_err(RecoverySourceError::Remote)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hint_depends_on_whether_the_node_responded() {
+        let refused = ConnectError::Io(std::io::ErrorKind::ConnectionRefused.into());
+        assert!(connect_hint(&refused.into()).contains("is running"));
+        assert!(connect_hint(&ConnectError::Rejected.into()).contains("same version"));
     }
 }

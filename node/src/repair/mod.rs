@@ -113,9 +113,15 @@ impl RepairTask {
         let backups_task = {
             let config = config.clone();
             let metadata = metadata.clone();
+            let open_disks = open_disks.clone();
             let job = resources.job.clone();
             resources.job.spawn(move || {
-                backups::repair_forever(config.clone(), metadata.clone(), job.clone())
+                backups::repair_forever(
+                    config.clone(),
+                    open_disks.clone(),
+                    metadata.clone(),
+                    job.clone(),
+                )
             })
         };
         let config = config.clone();

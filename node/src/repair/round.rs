@@ -21,12 +21,12 @@ pub(super) use complete::DeferredSlots;
 use super::assignment::{RepairAssignment, ShardToRepair};
 use super::postponed::{FailedShards, RetryConditions};
 use super::rebuild::RepairJob;
-use super::spread::{full_or_unhealthy_disks, is_healthy_with_space};
-use super::work::RoundScheduler;
+use super::spread::full_or_unhealthy_disks;
+use super::work::{Backlog, RoundScheduler};
 use super::{RepairWorker, RoundError};
 use crate::store::ShardKey;
 use crate::stripe_table::fetch_stripe_row;
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use tenfour_metadata_client::api::cluster::ClusterStatus;
 use tenfour_metadata_client::api::queries;
@@ -84,7 +84,8 @@ impl<'a> RepairRound<'a> {
             return Ok(RoundOutcome::Retry);
         }
         let assignment = self.assignment_for_map(&map);
-        let (mut shard_count, urgency_ranks) = self.count_shards_to_repair(&assignment).await?;
+        let backlog = self.measure_backlog(&assignment).await?;
+        let mut shard_count = backlog.shard_count();
         shard_count += damage_repair_jobs
             .iter()
             .map(|job| job.shards_to_repair.len() as u64)
@@ -106,10 +107,7 @@ impl<'a> RepairRound<'a> {
             "repair started"
         );
         let mut scheduler = RoundScheduler::new(worker, &map)?;
-        let result = match scheduler
-            .repair_in_urgency_order(&assignment, &urgency_ranks)
-            .await
-        {
+        let result = match scheduler.repair_backlog(&assignment, backlog).await {
             Ok(()) => {
                 scheduler
                     .repair_damaged_copies(std::mem::take(&mut damage_repair_jobs))
@@ -186,10 +184,12 @@ impl<'a> RepairRound<'a> {
                 .get(&disk_id)
                 .map(|store| store.damaged_keys())
                 .unwrap_or_default();
+            // The shards of metadata backups are left to `super::backups`.
             let keys = keys.into_iter().filter(|key| {
-                !self
-                    .postponed_shards_to_skip
-                    .contains(key.stripe, key.index)
+                !key.stripe.is_backup()
+                    && !self
+                        .postponed_shards_to_skip
+                        .contains(key.stripe, key.index)
             });
             keys.for_each(|key| {
                 damaged_copies_by_stripe
@@ -204,8 +204,6 @@ impl<'a> RepairRound<'a> {
         let map = self.worker.metadata.refresh_map().await?;
         let mut jobs = Vec::new();
         for (stripe_id, copies) in damaged_copies_by_stripe {
-            // The shards of a metadata backup have no stripe row. They stay marked as damaged,
-            // which makes `super::backups` rebuild them.
             let may_have_row = self
                 .worker
                 .metadata
@@ -270,32 +268,30 @@ impl<'a> RepairRound<'a> {
         Ok(true)
     }
 
-    /// Counts the shards to check or repair, and collects the urgency ranks of their stripes.
-    async fn count_shards_to_repair(
+    /// Scans for the shards to check or repair.
+    async fn measure_backlog(
         &self,
         assignment: &RepairAssignment<'_>,
-    ) -> Result<(u64, BTreeSet<usize>), RoundError> {
-        let mut shard_count = 0;
-        let mut urgency_ranks = BTreeSet::new();
+    ) -> Result<Backlog, RoundError> {
+        let mut backlog = Backlog::default();
         let mut row_scan = assignment.start_row_scan(&self.worker.metadata);
         while let Some(page) = row_scan.next_page().await? {
             for row in &page {
-                let row_shard_count = assignment.shards_to_repair(row).len();
-                if row_shard_count > 0 {
-                    shard_count += row_shard_count as u64;
-                    urgency_ranks.insert(assignment.urgency_rank(row));
+                let shards = assignment.shards_to_repair(row);
+                if !shards.is_empty() {
+                    backlog.add(row, &shards, assignment.urgency_rank(row));
                 }
             }
         }
-        Ok((shard_count, urgency_ranks))
+        Ok(backlog)
     }
 }
 
 fn retry_conditions(worker: &RepairWorker, map_epoch: Epoch) -> RetryConditions {
-    let writable_disks = worker
-        .disks
-        .iter()
-        .filter(|(_, store)| is_healthy_with_space(&store.status()));
+    let writable_disks = worker.disks.iter().filter(|(_, store)| {
+        let status = store.status();
+        status.healthy && status.used_bytes < status.capacity_bytes
+    });
     RetryConditions {
         map_epoch,
         writable_disks: writable_disks.map(|(disk_id, _)| *disk_id).collect(),

@@ -92,15 +92,17 @@ impl NodeScrubbers {
                 .get(&disk_id)
                 .is_some_and(|store: &Arc<DiskStore<Buffer>>| !store.is_poisoned())
         };
+        // Read first, so that a request never counts as complete without its last findings.
+        let progress = self
+            .counters
+            .progress(*self.latest_request_number.borrow(), is_in_service);
         let disks_in_service = disks.values().filter(|store| !store.is_poisoned());
         let pending_rebuild_count = disks_in_service
             .map(|store| store.damaged_keys().len() as u64)
             .sum();
         ScrubProgress {
             pending_rebuilds: pending_rebuild_count,
-            ..self
-                .counters
-                .progress(*self.latest_request_number.borrow(), is_in_service)
+            ..progress
         }
     }
 }

@@ -300,8 +300,8 @@ impl DiskScrubber {
 
     /// Saves a checkpoint, at most once per `CHECKPOINT_INTERVAL`.
     ///
-    /// The list of bad shards is only in memory, so scrub must find them again after a restart. The
-    /// saved position therefore does not advance while bad shards await repair.
+    /// A crash may lose the newest entries of the list of bad shards, and below level 6 all of them.
+    /// The saved position therefore does not advance while bad shards await repair.
     async fn save_checkpoint_if_due(&mut self) {
         if self.last_checkpoint_at.elapsed() < CHECKPOINT_INTERVAL {
             return;

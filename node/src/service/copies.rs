@@ -29,7 +29,7 @@ pub(super) fn spawn_list_page(
     });
 }
 
-fn to_wire_page(store: &DiskStore<Buffer>, page: &CopyPage) -> Result<ShardCopyPage, ShardError> {
+fn to_wire_page<M>(store: &DiskStore<M>, page: &CopyPage) -> Result<ShardCopyPage, ShardError> {
     let keys = page.copies.iter().map(|copy| copy.key);
     let missing_keys = store.find_missing(keys.filter(|key| key.stripe.is_backup()).collect())?;
     let is_lost = |key: &ShardKey| {
@@ -40,4 +40,32 @@ fn to_wire_page(store: &DiskStore<Buffer>, page: &CopyPage) -> Result<ShardCopyP
         entries: copies.map(|copy| (copy.key, copy.payload_bytes)).collect(),
         next: page.next_cursor,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backups::tests::{SETTINGS, create_store};
+    use crate::disk::{AlignedBuffer, Disk as _, FaultyDisk};
+    use crate::store::segment_file_name;
+
+    #[tokio::test]
+    async fn backup_shards_that_are_damaged_or_whose_segment_is_gone_are_not_listed() {
+        let count_indexed_and_listed = |store: &DiskStore<AlignedBuffer>| {
+            let page = store.list_copies(None, 10).unwrap();
+            let listed_count = to_wire_page(store, &page).unwrap().entries.len();
+            (page.copies.len(), listed_count)
+        };
+        let dir = tempfile::tempdir().unwrap();
+        let disk = FaultyDisk::new(dir.path());
+        let store = create_store(disk.clone()).await;
+        assert_eq!(count_indexed_and_listed(&store), (4, 4));
+        store.mark_missing(store.list_copies(None, 1).unwrap().copies[0].key);
+        assert_eq!(count_indexed_and_listed(&store), (4, 3));
+        drop(store);
+
+        disk.remove(&segment_file_name(0)).unwrap();
+        let store = DiskStore::open(disk, SETTINGS, Arc::new(|_| {})).unwrap();
+        assert_eq!(count_indexed_and_listed(&store), (4, 0));
+    }
 }

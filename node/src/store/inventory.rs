@@ -1,18 +1,22 @@
 //! The `DiskStore` methods that scrub and repair use. These methods find missing shards, track the
-//! shards that must be rebuilt, and save small values that the scrubber keeps across restarts.
+//! shards that must be rebuilt, and save what they keep across restarts.
 //!
 //! Nothing here reads shard records. Calls may block on I/O to the shard index, so async callers
 //! must use `run_blocking`.
 //!
 //! Invariant: an unreadable index takes the disk out of service until the index is rebuilt.
 
+mod findings_file;
+
 use super::DiskStore;
+use super::index::Index;
 use super::open::RESTART_SEQUENCE_SKIP;
 use super::record::ShardKey;
 use super::segment::{FIRST_RECORD_OFFSET, segment_file_name};
 use super::shared::SharedDiskState;
 use crate::disk::Disk;
 use std::collections::BTreeSet;
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tenfour_metadata_client::api::claims::DiskProgress;
@@ -22,8 +26,9 @@ use tenfour_types::shard_service::ShardError;
 /// type.
 pub(super) trait ShardInventory: Send + Sync {
     fn is_missing(&self, key: &ShardKey) -> Result<bool, ShardError>;
-    fn is_marked_damaged(&self, key: &ShardKey) -> bool;
-    fn mark_missing(&self, key: ShardKey);
+    fn shard_index(&self) -> &Index;
+    fn load_findings(&self) -> io::Result<BTreeSet<ShardKey>>;
+    fn save_findings(&self, keys: &BTreeSet<ShardKey>) -> io::Result<()>;
     fn mark_unreferenced(&self, key: &ShardKey);
     fn load_value(&self, name: &str) -> Option<Vec<u8>>;
     fn save_value(&self, name: &str, value: &[u8]);
@@ -39,11 +44,15 @@ impl<D: Disk> ShardInventory for Arc<SharedDiskState<D>> {
             Err(error) => Err(error),
         }
     }
-    fn is_marked_damaged(&self, key: &ShardKey) -> bool {
-        self.index.is_marked_damaged(key)
+    fn shard_index(&self) -> &Index {
+        &self.index
     }
-    fn mark_missing(&self, key: ShardKey) {
-        self.index.mark_damaged(key);
+    fn load_findings(&self) -> io::Result<BTreeSet<ShardKey>> {
+        findings_file::read(&self.disk)
+    }
+    fn save_findings(&self, keys: &BTreeSet<ShardKey>) -> io::Result<()> {
+        let _guard = self.index.findings_file_lock.lock();
+        findings_file::write(&self.disk, keys)
     }
     fn mark_unreferenced(&self, key: &ShardKey) {
         self.index
@@ -107,22 +116,59 @@ impl<M> DiskStore<M> {
 
     /// Whether the shard was found damaged since the disk was opened, and has not been stored again.
     pub fn is_marked_damaged(&self, key: &ShardKey) -> bool {
-        self.shared_state.is_marked_damaged(key)
+        self.shared_state.shard_index().is_marked_damaged(key)
     }
 
     /// Adds a shard to [`Self::damaged_keys`] because it belongs on this disk but is missing.
     pub fn mark_missing(&self, key: ShardKey) {
-        self.shared_state.mark_missing(key);
+        self.shared_state.shard_index().mark_damaged(key);
     }
 
-    /// Removes a shard from [`Self::damaged_keys`] because no stripe references it.
+    /// Removes a shard from [`Self::damaged_keys`] because no stripe row references it.
     pub fn mark_unreferenced(&self, key: &ShardKey) {
         self.shared_state.mark_unreferenced(key);
     }
 
+    /// Returns the bad shards that must still be known after a restart.
+    pub(crate) fn findings(&self) -> BTreeSet<ShardKey> {
+        self.shared_state.shard_index().findings()
+    }
+
+    /// Waits until a shard is marked as bad, unless one was since the last call returned.
+    pub(crate) async fn wait_for_new_finding(&self) {
+        let index = self.shared_state.shard_index();
+        index.damage_marked.notified().await;
+    }
+
+    /// Returns the keys last passed to [`Self::save_findings`].
+    pub(crate) fn load_findings(&self) -> io::Result<BTreeSet<ShardKey>> {
+        self.shared_state.load_findings()
+    }
+
+    pub(crate) fn save_findings(&self, keys: &BTreeSet<ShardKey>) -> io::Result<()> {
+        self.shared_state.save_findings(keys)
+    }
+
+    /// Asks repair to list the shards of the metadata backups, of which this disk may have lost some.
+    pub(crate) fn request_backup_audit(&self) {
+        let count = &self.shared_state.shard_index().backup_audit_request_count;
+        count.fetch_add(1, Ordering::AcqRel);
+    }
+
+    /// Returns how many calls of [`Self::request_backup_audit`] repair has yet to complete.
+    pub(crate) fn backup_audit_request_count(&self) -> u64 {
+        let count = &self.shared_state.shard_index().backup_audit_request_count;
+        count.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn complete_backup_audit_requests(&self, completed_count: u64) {
+        let count = &self.shared_state.shard_index().backup_audit_request_count;
+        count.fetch_sub(completed_count, Ordering::AcqRel);
+    }
+
     /// Records that repair has given up on a shard for now, because too few others are left.
     pub(crate) fn mark_unrecoverable(&self, key: ShardKey) {
-        if self.shared_state.is_marked_damaged(&key) {
+        if self.shared_state.shard_index().is_marked_damaged(&key) {
             self.unrecoverable_keys.lock().insert(key);
         }
     }

@@ -1,4 +1,4 @@
-//! Health checks of the metadata replicas and backups.
+//! Health checks of the metadata replicas.
 
 use super::{Finding, Severity, join_with_commas};
 use crate::links::describe_low_metadata_disks;
@@ -75,14 +75,4 @@ pub(super) fn describe_shared_rack(health: &ClusterHealth) -> Option<String> {
          to other racks",
         racks.essential_for_metadata.first()?
     ))
-}
-
-pub(super) fn describe_lost_backups(health: &ClusterHealth) -> Option<String> {
-    let count = health.unrestorable_backup_count;
-    (count > 0).then(|| {
-        format!(
-            "{count} of the metadata backups cannot be restored: bring back any disks that are \
-             missing, and take a new one with `tenfour admin backup-metadata`"
-        )
-    })
 }

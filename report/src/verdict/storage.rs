@@ -2,8 +2,9 @@
 
 use super::{Finding, Severity};
 use crate::model::ClusterHealth;
-use crate::repair;
 use crate::space::{SpaceUsage, free_object_capacity};
+use crate::units::counted;
+use crate::{repair, scrub};
 use tenfour_metadata_client::api::cluster::ClusterStatus;
 
 /// The severity is a warning if less than this percentage of the capacity for objects is free.
@@ -48,11 +49,15 @@ pub(super) fn describe_damaged_shards(health: &ClusterHealth) -> Option<String> 
     let is_no_shard_moving = health.stripe_redundancy.has_scanned_all_misplaced
         && health.stripe_redundancy.degraded_count == 0
         && health.effective_map.healthy_group_count() == health.effective_map.groups.len();
-    let shards_left = repair::total_progress(&health.status).shards_left;
+    // Repair counts a bad shard only once a round has started, and never those of backups.
+    let shards_left = repair::total_progress(&health.status)
+        .shards_left
+        .max(scrub::total_progress(&health.status).pending_rebuilds);
     (is_no_shard_moving && shards_left > 0).then(|| {
         format!(
-            "{shards_left} missing or damaged shards have to be rebuilt; until then, the affected \
-             objects have reduced redundancy"
+            "{} must be rebuilt; until then, the affected objects or backups have reduced \
+             redundancy",
+            counted(shards_left, "missing or damaged shard")
         )
     })
 }

@@ -319,9 +319,16 @@ fn disk_filled_by_other_files_counts_as_full() {
 #[test]
 fn every_fault_raises_the_severity() {
     type FaultInjector = fn(&mut ClusterHealth);
-    let faults: [(Severity, FaultInjector); 9] = [
+    let faults: [(Severity, FaultInjector); 11] = [
         (Severity::Warning, |health| {
-            health.unrestorable_backup_count = 1;
+            health.backups.unrestorable_count = 1;
+        }),
+        (Severity::Warning, |health| {
+            health.backups.audit.degraded_count = 1;
+        }),
+        (Severity::Warning, |health| {
+            let progress = health.status.scrub.entry(NodeId(1)).or_default();
+            progress.pending_rebuilds = 1;
         }),
         (Severity::Critical, |health| {
             health.unavailable_groups.push(MetaGroupId(1));

@@ -17,6 +17,7 @@ use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_metadata_client::api::cluster::ClusterRejection;
 use tenfour_placement::{ClusterMap, recommended_group_count};
 use tenfour_report::sizing;
+use tenfour_report::units::counted;
 use tenfour_types::{NodeId, Scaled};
 use tokio::time::{Instant, sleep};
 
@@ -83,7 +84,10 @@ pub async fn run(session: &Session, requested_count: Option<u32>) -> Result<()> 
         Ok(_) => {
             outln!(
                 session,
-                "{group_count} placement groups over {disk_count} disks on {node_count} nodes"
+                "{} over {} on {}",
+                counted(group_count, "placement group"),
+                counted(disk_count, "disk"),
+                counted(node_count, "node")
             );
         }
         // With a shared `cluster.toml`, deployment jobs may rerun this command, so it succeeds if

@@ -28,6 +28,7 @@ mod stripes;
 mod token;
 mod user_names;
 mod users;
+mod verify;
 
 pub use buckets::BucketCommand;
 pub(crate) use buckets::create_bucket;
@@ -52,7 +53,6 @@ use serde_json::json;
 use split_group::SplitGroupArguments;
 use tenfour_kms::KeysConfig;
 
-use tenfour_daemon::verify::{WidthSummary, verify_all_stripes};
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_rdma::Fabric;
@@ -188,8 +188,8 @@ pub enum AdminCommand {
         #[arg(long)]
         no_wait: bool,
     },
-    /// Ask the nodes to read and verify every shard of every stripe. Exits with status 1 if any
-    /// shard is missing or damaged.
+    /// Ask the nodes to read and verify every shard of the objects and the metadata backups. Exits
+    /// with status 1 if any shard is missing or damaged.
     Verify {
         /// Transport to the nodes: auto, verbs, shm or tcp.
         #[arg(long, default_value_t = Fabric::Auto)]
@@ -240,7 +240,7 @@ pub async fn run(session: &Session, command: AdminCommand) -> Result<()> {
         AdminCommand::BackupMetadata { fabric } => back_up_metadata(session, fabric).await,
         AdminCommand::RestoreMetadata(arguments) => restore::run(session, arguments).await,
         AdminCommand::Scrub { no_wait } => scrub::run(session, !no_wait).await,
-        AdminCommand::Verify { fabric } => verify_all_shards(session, fabric).await,
+        AdminCommand::Verify { fabric } => verify::run(session, fabric).await,
     }
 }
 
@@ -266,31 +266,5 @@ async fn back_up_metadata(session: &Session, fabric: Fabric) -> Result<()> {
         backup.number,
         ByteSize(backup.bytes)
     );
-    Ok(())
-}
-
-/// Verifies every shard of every stripe. Fails if any shard is missing or damaged.
-async fn verify_all_shards(session: &Session, fabric: Fabric) -> Result<()> {
-    let WidthSummary {
-        stripe_count,
-        full_width_stripe_count: intact_stripe_count,
-        max_missing_shards,
-    } = session
-        .with_gateway(fabric, KeysConfig::default(), verify_all_stripes)
-        .await?;
-    outln!(
-        session,
-        "{stripe_count} stripes; {intact_stripe_count} with all shards intact; the most degraded is missing \
-         {max_missing_shards} shards"
-    );
-    session.set_result(
-        json!({ "stripes": stripe_count, "full_width_stripes": intact_stripe_count, "max_missing_shards": max_missing_shards }),
-    );
-    if intact_stripe_count < stripe_count {
-        bail!(
-            "{} stripes have missing or damaged shards",
-            stripe_count - intact_stripe_count
-        );
-    }
     Ok(())
 }

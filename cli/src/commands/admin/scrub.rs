@@ -13,6 +13,7 @@ use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_metadata_client::api::cluster::{ClusterStatus, ClusterSuccess, ScrubProgress};
 use tenfour_metadata_client::jobs::JobKind;
 use tenfour_placement::NodeState;
+use tenfour_report::backups::KeptBackups;
 use tenfour_report::fetch_cluster_status;
 use tenfour_report::jobs::is_paused;
 use tenfour_report::scrub::{bad_shards, total_progress};
@@ -65,9 +66,11 @@ pub async fn run(session: &Session, should_wait: bool) -> Result<()> {
         "{intact_count} shards are intact, {bad_count} were bad: {}",
         describe_damage(&totals_before, &totals_after_repair)
     );
+    let backups = wait_for_backups(&metadata).await?;
     let down_nodes = down_node_ids(&fetch_cluster_status(&metadata).await?);
     session.set_result(json!({
         "intact_shards": intact_count, "bad_shards": bad_count, "unrepaired_shards": totals_after_repair.pending_rebuilds, "nodes_down": down_nodes,
+        "degraded_backups": backups.audit.degraded_count, "unrestorable_backups": backups.unrestorable_count,
     }));
     if !down_nodes.is_empty() {
         outln!(
@@ -76,15 +79,19 @@ pub async fn run(session: &Session, should_wait: bool) -> Result<()> {
             down_nodes.join(", ")
         );
     }
-    match totals_after_repair.pending_rebuilds {
-        0 => Ok(()),
-        unrepaired_count => {
-            bail!(
-                "{unrepaired_count} bad shards have not been repaired yet; see `tenfour status` and the \
-                 nodes' logs"
-            )
-        }
+    if totals_after_repair.pending_rebuilds > 0 {
+        bail!(
+            "{} bad shards have not been repaired yet; see `tenfour status` and the nodes' logs",
+            totals_after_repair.pending_rebuilds
+        );
     }
+    let problems = backups.describe_problems();
+    // Like those of objects, the shards on nodes that are down do not count as bad.
+    if !problems.is_empty() && backups.audit.unreachable_disks.is_empty() {
+        bail!("{}", problems.join("; "));
+    }
+    problems.into_iter().for_each(|line| session.print(line));
+    Ok(())
 }
 
 /// Waits until every node that is up has completed the scrub request numbered
@@ -141,6 +148,18 @@ async fn wait_for_repair(metadata: &Metadata, mut totals: ScrubProgress) -> Resu
         totals = current_totals;
     }
     Ok(totals)
+}
+
+/// Waits until the metadata backups have the shards that can be rebuilt now, or that takes too long.
+async fn wait_for_backups(metadata: &Metadata) -> Result<KeptBackups> {
+    let deadline = Instant::now() + REPAIR_STALL_TIMEOUT.scaled();
+    loop {
+        let backups = KeptBackups::fetch(metadata).await?;
+        if !backups.has_lost_shards() || Instant::now() >= deadline {
+            return Ok(backups);
+        }
+        sleep(POLL_INTERVAL).await;
+    }
 }
 
 fn down_node_ids(status: &ClusterStatus) -> Vec<String> {

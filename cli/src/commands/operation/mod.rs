@@ -13,12 +13,12 @@ mod terminal;
 pub use definition::{Operation, format_error_chain};
 pub use hosted::{gateway_command_registry, openapi_paths};
 
-use super::check;
 use super::session::{ClusterAccess, Session};
+use super::{check, status};
 use anyhow::{Context, Result, bail};
 use clap::ArgMatches;
 use definition::ConnectionArguments;
-use remote::AdminApiCall;
+use remote::{AdminApiCall, RequestError};
 use std::sync::Arc;
 use tenfour_admin::commands::CommandEvent;
 use tenfour_client::aws_profile::AwsSettings;
@@ -49,6 +49,14 @@ pub async fn run(operation: Operation, matches: &ArgMatches) -> Result<()> {
             terminal.show_event(CommandEvent::Output(line));
             terminal.show_event(CommandEvent::Result(json_result));
             Err(CheckFailed.into())
+        }
+        // Once `status` runs, it sends this result itself.
+        Err(error) if matches!(operation, Operation::Status { .. }) => {
+            if let Some(request_error) = error.downcast_ref::<RequestError>() {
+                let json_result = status::failure_json(&error, request_error.is_outage);
+                terminal.show_event(CommandEvent::Result(json_result));
+            }
+            Err(error)
         }
         result => result,
     }

@@ -1,10 +1,12 @@
 //! Runs a command through a gateway's admin API.
 
 use super::arguments::to_api_request;
+use super::definition::format_error_chain;
 use super::terminal::{Terminal, replace_control_characters};
 use anyhow::{Context, Result, anyhow, bail};
 use clap::ArgMatches;
 use serde_json::Value;
+use std::fmt;
 use tenfour_admin::commands::{CommandEvent, CommandOutcome, EVENT_STREAM_MEDIA_TYPE, PATH_PREFIX};
 use tenfour_client::ClientError;
 use tenfour_client::admin::AdminClient;
@@ -12,6 +14,22 @@ use tenfour_client::aws_profile::AwsSettings;
 use tenfour_daemon::exit::CheckFailed;
 
 const CONNECTION_LOST_MESSAGE: &str = "the connection to the gateway closed before the command finished; the command may have taken effect";
+
+/// The gateway did not start the command.
+#[derive(Debug)]
+pub(super) struct RequestError {
+    message: String,
+    /// Whether the gateway responded that the cluster is unavailable.
+    pub(super) is_outage: bool,
+}
+
+impl std::error::Error for RequestError {}
+
+impl fmt::Display for RequestError {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(&self.message)
+    }
+}
 
 pub(super) struct AdminApiCall {
     client: AdminClient,
@@ -84,9 +102,12 @@ impl AdminApiCall {
         bail!(CONNECTION_LOST_MESSAGE)
     }
 
-    fn to_readable_error(&self, error: ClientError) -> anyhow::Error {
+    fn to_readable_error(&self, error: ClientError) -> RequestError {
         let ClientError::Status { status, text } = error else {
-            return error.into();
+            return RequestError {
+                message: format_error_chain(&error.into()),
+                is_outage: false,
+            };
         };
         let endpoint_url = &self.endpoint_url;
         let error_json = serde_json::from_str::<Value>(&text).unwrap_or_default();
@@ -99,6 +120,9 @@ impl AdminApiCall {
             (Some(code), Some(message)) => format!("{code}: {message}"),
             _ => format!("{endpoint_url} responded with {status}: {text}"),
         };
-        anyhow!(replace_control_characters(&message))
+        RequestError {
+            message: replace_control_characters(&message),
+            is_outage: error_json["code"] == "ServiceUnavailable",
+        }
     }
 }

@@ -121,7 +121,10 @@ fn unmounted_disk_is_reported_before_and_after_rebuild() {
             wait_for_output_containing(
                 &[
                     expected_prefix,
-                    &format!(" {tolerated_disk_losses} more disk failures"),
+                    &match tolerated_disk_losses {
+                        0 => " no more disk failures".to_owned(),
+                        count => format!(" {count} more disk failure"),
+                    },
                 ],
                 || run_tenfour(&["status", "--check-disks", "1"]),
             );

@@ -1,5 +1,6 @@
 //! Separates the heartbeats of the process that holds a node's claim from those of its copies.
 
+use super::ClusterGroupState;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -25,7 +26,15 @@ pub(in crate::server) enum HeartbeatSender {
 pub(in crate::server) struct ClaimMonitor {
     unverified_disks: BTreeMap<NodeId, Vec<UnverifiedDisk>>,
     rejected_copies: BTreeMap<(NodeId, IpAddr), Instant>,
+    holder_ips: BTreeMap<NodeId, IpAddr>,
     nodes_with_rival: BTreeSet<NodeId>,
+}
+
+impl ClusterGroupState {
+    /// What a former leader has heard would be out of date when it leads again.
+    pub(in crate::server) fn reset_claim_monitor(&self) {
+        *self.claim_monitor.lock() = ClaimMonitor::default();
+    }
 }
 
 impl ClaimMonitor {
@@ -52,6 +61,11 @@ impl ClaimMonitor {
         if heartbeat.claim_serial < claim_serial {
             self.nodes_with_rival.insert(node);
             return HeartbeatSender::Other;
+        }
+        // A copy that was rejected has been restarted, and serves now. If the holder's address is
+        // unchanged, a rejected copy at that address is a second process.
+        if self.holder_ips.insert(node, sender_ip) != Some(sender_ip) {
+            self.rejected_copies.remove(&(node, sender_ip));
         }
         self.unverified_disks.remove(&node);
         if !heartbeat.unverified_disks.is_empty() {
@@ -99,8 +113,8 @@ mod tests {
             monitor.record(&heartbeat, IpAddr::from([10, 0, 0, 4]), 5, now)
         };
         let holder = |had_rival| HeartbeatSender::Holder { had_rival };
-        assert_eq!(record(0, true), HeartbeatSender::Other);
         assert_eq!(record(5, false), holder(false));
+        assert_eq!(record(0, true), HeartbeatSender::Other);
         assert_eq!(record(4, false), HeartbeatSender::Other);
         assert_eq!(record(6, false), holder(true));
         assert_eq!(record(6, false), holder(false));
@@ -110,5 +124,22 @@ mod tests {
         );
         let later = now + REJECTED_COPY_TTL;
         assert!(monitor.report(later).rejected_copies.is_empty());
+    }
+
+    #[test]
+    fn copy_that_takes_over_is_no_longer_reported_as_rejected() {
+        let mut monitor = ClaimMonitor::default();
+        let now = Instant::now();
+        let mut count_rejected_after = |host, is_rejected_copy| {
+            let heartbeat = Heartbeat {
+                is_rejected_copy,
+                ..Heartbeat::default()
+            };
+            monitor.record(&heartbeat, IpAddr::from([10, 0, 0, host]), 0, now);
+            monitor.report(now).rejected_copies.len()
+        };
+        assert_eq!(count_rejected_after(2, true), 1);
+        assert_eq!(count_rejected_after(1, false), 1);
+        assert_eq!(count_rejected_after(2, false), 0);
     }
 }

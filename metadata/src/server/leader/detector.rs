@@ -77,6 +77,7 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
             core.cluster_state.lease_heartbeats.lock().clear();
             *core.cluster_state.link_monitor.lock() = LinkMonitor::default();
             *core.cluster_state.activity_monitor.lock() = ActivityMonitor::default();
+            core.cluster_state.reset_claim_monitor();
             continue;
         }
         let leadership_started_at = *elected_at.get_or_insert_with(Instant::now);

@@ -8,6 +8,7 @@ use tenfour_metadata_client::backup::{
     Backup, SmallestChains, chunk_shape, chunk_stripe_id, stripe_id_with_shape,
 };
 use tenfour_placement::{ClusterMap, DiskState, NodeState, node_tolerance};
+use tenfour_types::shard_service::ShardKey;
 use tenfour_types::{DiskId, Shape, StripeId};
 
 /// The shards of the backups that are not obsolete.
@@ -27,6 +28,13 @@ impl Inventory {
             });
             chunk.copies.push(copy);
         }
+    }
+
+    pub(super) fn has_copy_elsewhere(&self, key: &ShardKey, disk: DiskId) -> bool {
+        self.chunks.get(&key.stripe).is_some_and(|chunk| {
+            let mut copies = chunk.copies_of(key.index);
+            copies.any(|copy| copy.disk != disk && copy.digest == key.digest)
+        })
     }
 
     pub(super) fn readable_chunk(&self, backup_number: u64, chunk_number: u64) -> Option<&Chunk> {

@@ -5,18 +5,23 @@
 //! lists the backups' shards on all disks, records in group 0 what they can restore ([`audit`]), and
 //! then stores further copies ([`plan`]).
 //!
-//! A pass only adds copies, so it may be interrupted, and two nodes may run one at the same time.
-//! Surplus copies are deleted when their backup expires.
+//! A pass deletes no intact copy, so it may be interrupted, and two nodes may run one at the same
+//! time. A node that finds [`damage`] on its own disks therefore runs one at once. Surplus copies are
+//! deleted when their backup expires.
 
 mod audit;
+mod damage;
 mod plan;
 mod transfer;
 
+use crate::OpenDisks;
 use crate::config::NodeConfig;
 use audit::Inventory;
+use damage::LocalDamage;
 use plan::Planner;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+use tenfour_metadata_client::api::backup::BackupAudit;
 use tenfour_metadata_client::api::cluster::ClusterStatus;
 use tenfour_metadata_client::api::{BackupSeries, ClusterCommand, queries};
 use tenfour_metadata_client::backup::Backup;
@@ -26,16 +31,19 @@ use tenfour_placement::{ClusterMap, NodeState};
 use tenfour_types::level::DURABLE_BACKUPS_LEVEL;
 use tenfour_types::record::RECORD_BYTES_MAX;
 use tenfour_types::{DiskId, MetaGroupId, NodeId, Scaled};
+use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use transfer::{ChunkError, ShardTransfers};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Bounds of the time between two passes while nothing else changes. Such passes find shards that
-/// were damaged, or lost by a disk that is still in service.
+/// a disk has lost unnoticed.
 const IDLE_INTERVAL_MIN: Duration = Duration::from_secs(15);
 const IDLE_INTERVAL_MAX: Duration = Duration::from_mins(10);
 /// Within those bounds, the interval is this multiple of the time that the listing took.
 const IDLE_INTERVAL_PER_LISTING: u32 = 50;
+/// Likewise if a disk in service could not be listed, since health warns until it is.
+const RETRY_INTERVAL_PER_LISTING: u32 = 5;
 
 #[derive(Debug, thiserror::Error)]
 enum PassError {
@@ -47,14 +55,21 @@ enum PassError {
     Catalogue(u64, ChunkError),
 }
 
-pub(super) async fn repair_forever(config: NodeConfig, metadata: Metadata, job: Job) {
+pub(super) async fn repair_forever(
+    config: NodeConfig,
+    open_disks: watch::Receiver<OpenDisks>,
+    metadata: Metadata,
+    job: Job,
+) {
     let mut worker = None;
     loop {
         let map = metadata.map();
-        let result = if metadata.level() >= DURABLE_BACKUPS_LEVEL
-            && responsible_node(&map) == Some(config.node)
-        {
-            run_pass_if_due(&mut worker, &config, &metadata, &job).await
+        let damage = LocalDamage::collect(&open_disks.borrow(), &map);
+        let result = if metadata.level() < DURABLE_BACKUPS_LEVEL {
+            damage.settle(&Inventory::default()).await;
+            Ok(())
+        } else if responsible_node(&map) == Some(config.node) || !damage.is_empty() {
+            run_pass_if_due(&mut worker, damage, &config, &metadata, &job).await
         } else {
             worker = None;
             Ok(())
@@ -74,12 +89,14 @@ fn responsible_node(map: &ClusterMap) -> Option<NodeId> {
 /// Creates the worker only once there is a backup, since it holds memory and connections.
 async fn run_pass_if_due(
     worker: &mut Option<BackupWorker>,
+    damage: LocalDamage,
     config: &NodeConfig,
     metadata: &Metadata,
     job: &Job,
 ) -> Result<(), PassError> {
     let series = metadata.cluster_query(queries::BackupSeries).await?;
     if series.backups.last_started_number == 0 {
+        damage.settle(&Inventory::default()).await;
         return Ok(());
     }
     let worker = match worker {
@@ -90,13 +107,17 @@ async fn run_pass_if_due(
             last_idle_pass: None,
         }),
     };
-    let inputs = PassInputs::new(&series, &metadata.map());
-    let is_due = worker
-        .last_idle_pass
-        .as_ref()
-        .is_none_or(|(last_inputs, due_at)| *last_inputs != inputs || Instant::now() >= *due_at);
+    let is_due = match &worker.last_idle_pass {
+        None => true,
+        Some((inputs, _)) if *inputs != PassInputs::new(&series, &metadata.map()) => {
+            // A node that could not be reached may be back.
+            worker.transfers.close_readers().await;
+            true
+        }
+        Some((_, due_at)) => !damage.is_empty() || Instant::now() >= *due_at,
+    };
     if is_due {
-        worker.run_pass(metadata, &series).await?;
+        worker.run_pass(metadata, series, damage).await?;
     }
     Ok(())
 }
@@ -109,6 +130,8 @@ struct PassInputs {
     /// For each disk: whether it is usable, whether it stays, and whether it is lost.
     disk_states: BTreeMap<DiskId, [bool; 3]>,
     disks_with_slots: BTreeSet<DiskId>,
+    /// Differs from this node's last result if another node has run a pass.
+    audit: BackupAudit,
 }
 
 impl PassInputs {
@@ -123,6 +146,7 @@ impl PassInputs {
             retained_numbers: retained.map(|backup| backup.number).collect(),
             disk_states: map.disks.keys().map(state_of).collect(),
             disks_with_slots: audit::disks_with_slots(map),
+            audit: series.audit.clone(),
         }
     }
 }
@@ -136,34 +160,46 @@ struct BackupWorker {
 }
 
 impl BackupWorker {
-    /// `series` and the map are read before the disks are listed, so the listing has every shard of
-    /// a retained backup, and of a disk without slots.
+    /// `series`, `damage` and the map are read before the disks are listed, so the listing has every
+    /// shard of a retained backup and of a disk without slots, and none of the damaged ones.
     async fn run_pass(
         &mut self,
         metadata: &Metadata,
-        series: &BackupSeries,
+        mut series: BackupSeries,
+        damage: LocalDamage,
     ) -> Result<(), PassError> {
         let status = metadata.cluster_query(queries::Status).await?;
         let map = &*status.map;
         let started_at = Instant::now();
-        let inventory = self.transfers.list_shards(map, series).await;
-        let interval = (started_at.elapsed() * IDLE_INTERVAL_PER_LISTING)
+        let inventory = self.transfers.list_shards(map, &series).await;
+        let listing_time = started_at.elapsed();
+        let interval = (listing_time * IDLE_INTERVAL_PER_LISTING)
             .clamp(IDLE_INTERVAL_MIN.scaled(), IDLE_INTERVAL_MAX.scaled());
-        self.load_catalogues(map, series, &inventory).await?;
-        let audit = inventory.audit(map, series, &self.catalogues);
-        let planner = Planner::new(map, &audit.unreachable_disks);
+        self.load_catalogues(map, &series, &inventory).await?;
+        let audit = inventory.audit(map, &series, &self.catalogues);
         if audit != series.audit {
             // A rejection means that another node has recorded a newer audit.
-            let command = ClusterCommand::RecordBackupAudit(audit);
+            let command = ClusterCommand::RecordBackupAudit(audit.clone());
             let _reply = metadata.cluster_command(command).await?;
+            series.audit = audit;
         }
+        let unreachable_disks = &series.audit.unreachable_disks;
+        let planner = Planner::new(map, unreachable_disks);
         let deadline = Instant::now() + interval;
         let has_stored = self
-            .store_copies(&status, series, &inventory, &planner, deadline)
+            .store_copies(&status, &series, &inventory, &planner, deadline)
             .await;
         self.transfers.close_writers().await;
+        if !has_stored || series.audit.degraded_count == 0 {
+            damage.settle(&inventory).await;
+        }
+        let pause = if unreachable_disks.iter().any(|disk| map.is_usable(*disk)) {
+            interval.min(listing_time * RETRY_INTERVAL_PER_LISTING)
+        } else {
+            interval
+        };
         self.last_idle_pass =
-            (!has_stored).then(|| (PassInputs::new(series, map), Instant::now() + interval));
+            (!has_stored).then(|| (PassInputs::new(&series, map), Instant::now() + pause));
         Ok(())
     }
 

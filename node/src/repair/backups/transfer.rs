@@ -7,7 +7,9 @@ use super::audit::Inventory;
 use super::plan::{Chunk, ShardCopy};
 use crate::config::NodeConfig;
 use crate::offline_recovery::decode_stripe_data;
-use crate::peer::{FetchError, Peer, RESPONSE_TIMEOUT, VerifyMode, open_client_domain};
+use crate::peer::{
+    FetchError, NodeConnection, Peer, RESPONSE_TIMEOUT, VerifyMode, open_client_domain,
+};
 use crate::repair::peers::PeerConnections;
 use futures::StreamExt as _;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,9 +19,7 @@ use tenfour_metadata_client::api::BackupSeries;
 use tenfour_metadata_client::backup::{Backup, chunk_stripe_id, decrypt_chunk};
 use tenfour_metadata_client::jobs::Job;
 use tenfour_placement::ClusterMap;
-use tenfour_rdma::{
-    Buffer, ClusterKey, ConnectOptions, Connection, Domain, OpenError, Received, Remote,
-};
+use tenfour_rdma::{Buffer, ClusterKey, Connection, Domain, OpenError, Received, Remote};
 use tenfour_types::limits::{DIGEST_BYTES, TOTAL_SHARDS};
 use tenfour_types::record::{
     RECORD_BYTES_MAX, ShardHeader, payload_offset_bytes, record_bytes, shard_digest,
@@ -308,18 +308,15 @@ impl ShardTransfers {
             will_store: true,
         };
         let endpoints = &map.nodes.get(&node)?.endpoints;
-        for endpoint in self.domain.candidate_endpoints(endpoints, 0) {
-            let options = ConnectOptions {
-                private_data: hello.to_bytes(),
-                timeout: RESPONSE_TIMEOUT,
-            };
-            if let Ok(connection) = self.domain.connect(&endpoint, options).await
-                && let Some(FromNode::Slots { slots, .. }) = next_message(&connection).await
-            {
-                return Some((connection, *slots.first()?));
-            }
-        }
-        None
+        let node = NodeConnection::open_any(&self.domain, endpoints, 0, &hello)
+            .await
+            .ok()?;
+        Some((node.connection, *node.staging_slots.first()?))
+    }
+
+    /// Also ends the delay before a failed connection is retried.
+    pub(super) async fn close_readers(&self) {
+        self.peers.close_all().await;
     }
 
     pub(super) async fn close_writers(&mut self) {

@@ -44,12 +44,13 @@ use crate::store::errors::is_out_of_descriptors;
 use crate::store::record::ShardKey;
 use files::IndexFiles;
 use parking_lot::{MappedRwLockReadGuard, Mutex, RwLock, RwLockReadGuard};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use tokio::sync::Notify;
 
 /// Number of new rows that triggers a checkpoint.
 pub(super) const ROWS_BEFORE_CHECKPOINT: usize = 16 << 10;
@@ -97,8 +98,12 @@ pub(super) struct Index {
     format_id: u64,
     in_memory: RwLock<InMemoryState>,
     /// Shards whose copy on this disk is damaged or missing. The value is true if the shard needs
-    /// repair, and false if no stripe references it any more.
+    /// repair, and false if no stripe row references it.
     damaged_shards: Mutex<HashMap<ShardKey, bool>>,
+    pub(super) damage_marked: Notify,
+    /// Held while the file of [`Index::findings`] is replaced.
+    pub(super) findings_file_lock: Mutex<()>,
+    pub(super) backup_audit_request_count: AtomicU64,
 }
 
 /// Why an existing index cannot be used.
@@ -167,6 +172,9 @@ impl Index {
             format_id,
             in_memory,
             damaged_shards,
+            damage_marked: Notify::new(),
+            findings_file_lock: Mutex::default(),
+            backup_audit_request_count: AtomicU64::default(),
         })
     }
 
@@ -273,6 +281,7 @@ impl Index {
         self.damaged_shards
             .lock()
             .extend(rebuilt_index.damaged_shards.into_inner());
+        self.damage_marked.notify_one();
         self.is_broken.store(false, Ordering::Release);
     }
 
@@ -412,6 +421,7 @@ impl Index {
         let mut damaged_shards = self.damaged_shards.lock();
         if damaged_shards.len() < DAMAGED_SHARDS_MAX || damaged_shards.contains_key(&key) {
             damaged_shards.insert(key, true);
+            self.damage_marked.notify_one();
         }
     }
 
@@ -434,6 +444,17 @@ impl Index {
             .lock()
             .iter()
             .filter(|(_, is_referenced)| **is_referenced)
+            .map(|(key, _)| *key)
+            .collect()
+    }
+
+    /// Returns the marks that must outlive the process: those that need repair, and those that keep
+    /// a backup's damaged copies out of listings.
+    pub(super) fn findings(&self) -> BTreeSet<ShardKey> {
+        self.damaged_shards
+            .lock()
+            .iter()
+            .filter(|(key, is_referenced)| **is_referenced || key.stripe.is_backup())
             .map(|(key, _)| *key)
             .collect()
     }

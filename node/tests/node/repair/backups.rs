@@ -3,15 +3,19 @@
 use super::{REPAIR_TIMEOUT, TestCluster, cluster_key, run_over_shm};
 use crate::support::{CLUSTER, test_payload};
 use std::io::Read as _;
+use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_erasure::{best_codec, block_sums, reconstruct_shortened};
 use tenfour_metadata_client::api::backup::BackupAudit;
+use tenfour_metadata_client::api::claims::NodeClaim;
 use tenfour_metadata_client::api::{BackupInfo, ClusterCommand, queries};
 use tenfour_metadata_client::backup::{Catalogue, ChunkSealer, GroupSnapshot, chunk_stripe_id};
 use tenfour_node::offline_recovery::RecoveryDisks;
+use tenfour_node::store::{FIRST_RECORD_OFFSET, segment_file_name};
 use tenfour_types::limits::{DATA_SHARDS, TOTAL_SHARDS};
 use tenfour_types::record::{ShardHeader, shard_digest};
+use tenfour_types::shard_service::ShardError;
 use tenfour_types::{DiskId, MetaGroupId, Shape, ShardIndex, Wire};
 
 const SNAPSHOT: GroupSnapshot = GroupSnapshot {
@@ -129,4 +133,54 @@ fn backup_outlives_more_losses_than_it_has_parity() {
         assert!(restored_bytes == snapshot_bytes);
         cluster.shut_down().await;
     });
+}
+
+#[test]
+fn damage_outlives_restarts_until_its_node_has_repaired_the_backup() {
+    run_over_shm(async |provider| {
+        let mut cluster = TestCluster::start(provider).await;
+        let snapshot_bytes = test_payload(1, SNAPSHOT.bytes as usize);
+        cluster.store_backup(&snapshot_bytes).await;
+        let start_checks = async |cluster: &TestCluster| {
+            let node = &cluster.nodes[&4].node;
+            let checks = node.start_disk_checks(&cluster.metadata, NodeClaim::default());
+            checks.wait_until_settled(REPAIR_TIMEOUT).await;
+            (checks, node.disk(DiskId(4)).unwrap())
+        };
+        // The segment's first record is damaged. A disk check reads only its last.
+        let segment_path = cluster.disk_dir(4).join(segment_file_name(0));
+        let segment = std::fs::File::options().write(true).open(segment_path);
+        let payload_offset = u64::from(FIRST_RECORD_OFFSET) + 2000;
+        segment
+            .unwrap()
+            .write_all_at(&[0; 64], payload_offset)
+            .unwrap();
+        let (checks, store) = start_checks(&cluster).await;
+        let key = store.list_copies(None, 10).unwrap().copies[1].key;
+        assert_eq!(store.verify_async(key).await, Err(ShardError::Damaged));
+        let findings_path = cluster.disk_dir(4).join("bad-shards");
+        wait_until(|| findings_path.exists()).await;
+        drop((checks, store));
+        cluster.stop_node(4).await;
+
+        cluster.start_node(4, 4).await;
+        let (checks, store) = start_checks(&cluster).await;
+        assert_eq!(store.damaged_keys(), [key]);
+        assert!(checks.complete_disks().is_empty());
+        cluster.metadata.refresh_map().await.unwrap();
+        let node = &cluster.nodes[&4].node;
+        let repair_task = node.start_repair(cluster.metadata.clone());
+        wait_until(|| !findings_path.exists()).await;
+        assert_eq!(store.verify_async(key).await, Ok(()));
+        drop((repair_task, checks, store));
+        cluster.shut_down().await;
+    });
+}
+
+async fn wait_until(condition: impl Fn() -> bool) {
+    let started_at = Instant::now();
+    while !condition() {
+        assert!(started_at.elapsed() < REPAIR_TIMEOUT);
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
 }

@@ -36,7 +36,7 @@ use tenfour_metadata::restore::{
 use tenfour_metadata_client::api::Config;
 use tenfour_metadata_client::backup::{GroupSnapshot, StoredShard};
 use tenfour_node::offline_recovery::{NodeAddress, RecoveryDisks};
-use tenfour_report::units::{ByteSize, format_age_since};
+use tenfour_report::units::{ByteSize, counted, format_age_since};
 use tenfour_types::HostPort;
 use tokio::runtime::Handle;
 
@@ -179,6 +179,7 @@ impl RestoreJob {
             "cannot restore a metadata backup without access to the storage disks that hold it",
         )?;
         let backups = disks.list_backups();
+        self.report_unreadable_shards(&disks);
         if arguments.list {
             print_backups(&self.session, &backups);
             return Ok(());
@@ -217,6 +218,7 @@ impl RestoreJob {
                 ),
                 _ => error,
             });
+        self.report_unreadable_shards(&disks);
         let (staged_restore, disk_comparison, mismatch_log) = staging_result?;
         self.install_replicas(staged_restore, arguments.replace)?;
         outln!(
@@ -235,6 +237,17 @@ impl RestoreJob {
         print_key_status(&self.session, &disk_comparison, self.master_keys.as_ref());
         self.session.print(&self.next_steps);
         Ok(())
+    }
+
+    fn report_unreadable_shards(&self, disks: &RecoveryDisks) {
+        for (disk, unreadable) in disks.take_unreadable_shards() {
+            noteln!(
+                self.session,
+                "  skipped: {} on disk {disk}: {}",
+                counted(unreadable.keys.len(), "unreadable shard"),
+                unreadable.last_error
+            );
+        }
     }
 
     /// Returns whether a backup was taken after an interrupted restore built its replicas. If so,
