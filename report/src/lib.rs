@@ -6,6 +6,7 @@
 //! [`verdict`] assigns a severity to that data. [`overview`] adds the rest of the cluster's status,
 //! and [`node_actions`] implements the operator actions.
 
+pub mod availability;
 pub mod backups;
 pub mod disks;
 pub mod events;

@@ -8,6 +8,7 @@
 mod admin;
 mod call;
 mod caller;
+mod cluster_probe;
 pub mod commands;
 pub mod console;
 mod form;
@@ -24,6 +25,7 @@ pub use sts::oidc::{IdentityProviderConfig, IssuerError};
 
 use admin::{AdminState, Discovery};
 use call::Call;
+use cluster_probe::ClusterProber;
 use hyper::body::Incoming;
 use hyper::http::request::Parts;
 use hyper::{Method, header};
@@ -36,6 +38,7 @@ use tenfour_access::Session;
 use tenfour_ops::Backend;
 use tenfour_ops::key_usage::KeyUsageRecorder;
 use tenfour_ops::requester::{RequestContext, Requester};
+use tenfour_ops::user_shares::UserShares;
 use tenfour_s3::HttpConfig;
 use tenfour_s3::body::memory::MemoryBudget;
 use tenfour_s3::errors::Rejection;
@@ -43,7 +46,6 @@ use tenfour_s3::query::Query;
 use tenfour_s3::request::credentials::SecretKeyProvider;
 use tenfour_s3::request::signature::RequestRules;
 use tenfour_s3::request::{host, session};
-use tokio::sync::Mutex;
 
 /// Total memory for the request bodies of all concurrent API calls.
 const MEMORY_BUDGET_BYTES: u64 = 16 << 20;
@@ -56,10 +58,11 @@ struct ApiHandler {
     memory_budget: MemoryBudget,
     oidc_issuers: Issuers,
     /// Held during each change to users, groups, roles and policies, so that changes run one at a
-    /// time.
-    change_lock: Mutex<()>,
+    /// time. Users take turns.
+    change_lock: Arc<UserShares>,
     admin_state: AdminState,
     discovery: Discovery,
+    cluster_prober: ClusterProber,
 }
 
 impl ApiHandler {
@@ -78,7 +81,8 @@ impl ApiHandler {
             key_usage_recorder,
             memory_budget,
             oidc_issuers,
-            change_lock: Mutex::new(()),
+            change_lock: UserShares::with_reserve(1),
+            cluster_prober: ClusterProber::default(),
             discovery: Discovery::new(admin_config.client_endpoints.clone()),
             admin_state: AdminState::new(
                 &http_config.audit,

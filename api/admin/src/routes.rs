@@ -14,7 +14,7 @@ use tenfour_ops::key_usage::KeyUsageRecorder;
 use tenfour_s3::HttpConfig;
 use tenfour_s3::errors::Rejection;
 use tenfour_s3::request::signature::RequestRules;
-use tenfour_s3::routes::{AdminApiRoutes, ConsoleRoutes, RouteProvider};
+use tenfour_s3::routes::{AdminApiRoutes, ClusterProbe, ConsoleRoutes, RouteProvider};
 
 /// Configures the routes that a listener serves in addition to S3.
 #[derive(Debug, Clone, Default)]
@@ -77,6 +77,13 @@ impl AdminApiRoutes for ApiHandler {
 
     async fn handle(&self, parts: Parts, body: Incoming) -> Result<HttpResponse, Rejection> {
         self.handle(parts, body).await
+    }
+
+    async fn probe_cluster(&self, probe: ClusterProbe) -> Result<(), String> {
+        let handles = self.backend.admin_handles();
+        let handles = handles.ok_or("this server is not part of a cluster")?;
+        let result = self.cluster_prober.check(handles, probe).await;
+        result.map_err(|reason| reason.to_string())
     }
 }
 

@@ -13,6 +13,8 @@ use hyper::{HeaderMap, header};
 use s3s::auth::S3Auth;
 use tenfour_s3::errors::Rejection;
 use tenfour_s3::query::Query;
+use tenfour_s3::request::path_prefix::signed_paths;
+use tenfour_s3::request::resign::SIGNED_ACCEPT_ENCODINGS;
 use tenfour_s3::request::signature::CLOCK_SKEW_MAX_SECONDS;
 use tenfour_types::sigv4::{ALGORITHM, CanonicalRequest, SigningKey, canonical_query, sha256_hex};
 use time::format_description::BorrowedFormatItem;
@@ -75,8 +77,8 @@ pub async fn verify_signature(
                 error.message().unwrap_or_default().to_owned(),
             ),
         })?;
-    let string_to_sign = build_string_to_sign(parts, &query, &params, body)?;
-    if !signature_matches(secret_key.expose(), &params, &string_to_sign) {
+    let strings_to_sign = build_strings_to_sign(parts, &query, &params, body)?;
+    if !signature_matches(secret_key.expose(), &params, &strings_to_sign) {
         let message = "The request signature we calculated does not match the signature you provided. Check \
              your AWS Secret Access Key and signing method. Consult the service documentation for \
              details.";
@@ -298,12 +300,14 @@ fn check_signature_age(params: &SignatureParams, now: OffsetDateTime) -> Result<
     Ok(())
 }
 
-fn build_string_to_sign(
+/// Returns each string that the client may have signed. There are several if a proxy may have
+/// changed the path or `Accept-Encoding`.
+fn build_strings_to_sign(
     parts: &Parts,
     query: &Query,
     params: &SignatureParams,
     body: &[u8],
-) -> Result<String, ApiError> {
+) -> Result<Vec<String>, ApiError> {
     let is_signed = |name: &str| {
         params
             .signed_headers
@@ -337,14 +341,33 @@ fn build_string_to_sign(
     let headers: Vec<_> = header_names
         .zip(header_values.iter().map(String::as_str))
         .collect();
-    let request = CanonicalRequest {
-        method: parts.method.as_str(),
-        path: parts.uri.path(),
-        query: &canonical_query(query.pairs().filter(|(name, _)| *name != "X-Amz-Signature")),
-        headers: &headers,
-        payload_hash: &body_hash,
-    };
-    Ok(request.string_to_sign(&params.timestamp, &params.credential_scope))
+    let mut header_sets = vec![headers.clone()];
+    if let Some(index) = headers
+        .iter()
+        .position(|(name, _)| *name == header::ACCEPT_ENCODING.as_str())
+    {
+        for encoding in SIGNED_ACCEPT_ENCODINGS {
+            let mut signed_headers = headers.clone();
+            signed_headers[index].1 = encoding;
+            header_sets.push(signed_headers);
+        }
+    }
+    let query = canonical_query(query.pairs().filter(|(name, _)| *name != "X-Amz-Signature"));
+    let mut strings_to_sign = Vec::new();
+    for path in signed_paths(parts) {
+        for headers in &header_sets {
+            let request = CanonicalRequest {
+                method: parts.method.as_str(),
+                path: &path,
+                query: &query,
+                headers,
+                payload_hash: &body_hash,
+            };
+            strings_to_sign
+                .push(request.string_to_sign(&params.timestamp, &params.credential_scope));
+        }
+    }
+    Ok(strings_to_sign)
 }
 
 fn canonical_header_value(headers: &HeaderMap, name: &str) -> Result<String, ApiError> {
@@ -370,10 +393,16 @@ fn canonical_header_value(headers: &HeaderMap, name: &str) -> Result<String, Api
 }
 
 /// Whether `params.signature` was made with `secret_key`. Compares in constant time.
-fn signature_matches(secret_key: &str, params: &SignatureParams, string_to_sign: &str) -> bool {
+fn signature_matches(
+    secret_key: &str,
+    params: &SignatureParams,
+    strings_to_sign: &[String],
+) -> bool {
     let signature = hex::decode(&params.signature_hex).unwrap_or_default();
-    SigningKey::derive_for_scope(secret_key, &params.credential_scope)
-        .verify(string_to_sign.as_bytes(), &signature)
+    let signing_key = SigningKey::derive_for_scope(secret_key, &params.credential_scope);
+    strings_to_sign
+        .iter()
+        .any(|text| signing_key.verify(text.as_bytes(), &signature))
 }
 
 #[cfg(test)]
@@ -409,7 +438,7 @@ mod tests {
         Ok(signature_matches(
             SECRET_KEY,
             &params,
-            &build_string_to_sign(parts, &query, &params, body)?,
+            &build_strings_to_sign(parts, &query, &params, body)?,
         ))
     }
 

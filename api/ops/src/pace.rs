@@ -13,8 +13,8 @@ use std::time::Duration;
 use tenfour_types::Scaled;
 use tokio::time::{Instant, timeout};
 
-/// Maximum idle time within a request body.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Maximum idle time within a request body, as in Amazon S3.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The transfer rate is measured over consecutive windows. A window ends after this much time has
 /// been spent waiting for the client. The first window is exempt from the minimum rate, except
 /// during a shortage.
@@ -199,6 +199,19 @@ mod tests {
             guard.wait_for_data(std::future::pending::<()>()).await,
             None
         );
+    }
+
+    #[test]
+    fn body_may_pause_as_long_as_in_amazon_s3() {
+        let pause = Duration::from_secs(20).scaled();
+        for mut guard in [
+            SlowClientGuard::default(),
+            SlowClientGuard::for_object_data(),
+        ] {
+            assert!(guard.idle_timeout >= pause && !guard.should_evict(pause));
+            guard.window_wait_time += pause;
+            assert!(!guard.window_ended_too_slow());
+        }
     }
 
     #[tokio::test]

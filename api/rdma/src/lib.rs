@@ -73,8 +73,10 @@ pub const CLIENT_MEMORY_BYTES_MIN: usize = 16 << 20;
 #[derive(Debug, Clone)]
 pub struct RdmaConfig {
     pub listen: Vec<ListenEndpoint>,
-    /// The region that clients must sign their login for; `us-east-1` by default.
+    /// The gateway's region; `us-east-1` by default.
     pub region: String,
+    /// Whether clients may sign their login for other regions than the gateway's; off by default.
+    pub accepts_any_region: bool,
     /// Total registered memory for clients, in bytes; 256 MiB by default.
     pub memory_bytes: usize,
     /// Size in bytes of the private buffer pool of each shared-memory (`shm`) client; 8 MiB by
@@ -117,6 +119,7 @@ impl RdmaConfig {
         Self {
             listen,
             region: "us-east-1".to_owned(),
+            accepts_any_region: false,
             memory_bytes: CLIENT_MEMORY_BYTES_DEFAULT,
             shm_client_pool_bytes: 8 << 20,
             max_connections: 512,

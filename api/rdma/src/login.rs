@@ -60,16 +60,18 @@ pub(super) struct Authenticator {
     backend: Arc<dyn Backend>,
     config_refresher: ConfigRefresher,
     region: String,
+    accepts_any_region: bool,
     /// Used in place of an unknown user's secret key, so that the check takes the same time.
     dummy_secret_key: String,
 }
 
 impl Authenticator {
-    pub(super) fn new(backend: Arc<dyn Backend>, region: &str) -> Self {
+    pub(super) fn new(backend: Arc<dyn Backend>, region: &str, accepts_any_region: bool) -> Self {
         Self {
             config_refresher: ConfigRefresher::new(backend.clone()),
             backend,
             region: region.to_owned(),
+            accepts_any_region,
             dummy_secret_key: hex::encode(rand::random::<[u8; 20]>()),
         }
     }
@@ -136,8 +138,9 @@ impl Authenticator {
             parse_date_to_epoch_days(&login.date).is_some_and(|login_epoch_days| {
                 (login_epoch_days - today_epoch_days).abs() <= DATE_SKEW_DAYS_MAX
             });
+        let is_region_accepted = self.accepts_any_region || login.region == self.region;
         let are_login_fields_valid =
-            login.is_well_formed() && is_date_within_skew && login.region == self.region;
+            login.is_well_formed() && is_date_within_skew && is_region_accepted;
         let check_proof = |config: &Config| {
             self.check_proof(
                 config,

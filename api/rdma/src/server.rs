@@ -97,7 +97,11 @@ impl RdmaServer {
             .listen_all(&config.listen)
             .await
             .map_err(|(_, error)| error)?;
-        let authenticator = Arc::new(Authenticator::new(backend.clone(), &config.region));
+        let authenticator = Arc::new(Authenticator::new(
+            backend.clone(),
+            &config.region,
+            config.accepts_any_region,
+        ));
         let server_state = Arc::new(ServerState {
             key_usage_recorder: KeyUsageRecorder::new(backend.clone(), &config.region),
             backend,

@@ -150,6 +150,7 @@ pub fn request(bytes: &[u8]) -> bool {
     let domain = || Some("s3.example".to_owned());
     let rules_with_sigv2 = |sigv2_mode| RequestRules {
         region: "us-east-1".into(),
+        accepts_any_region: false,
         sigv2: sigv2_mode,
         domain: domain(),
     };
@@ -316,7 +317,7 @@ fn run_header_parsers(parts: &Parts) {
 /// Checks that the file extracted from a browser form upload is the same whether the body arrives
 /// at once or byte by byte.
 pub fn form(bytes: &[u8]) -> bool {
-    let Some(form) = ParsedForm::parse(bytes) else {
+    let Ok(form) = ParsedForm::parse(bytes) else {
         return false;
     };
     let mut unsplit_scanner = FormFileScanner::new(form.boundary);

@@ -27,7 +27,7 @@ pub use request::host::{DomainError, validate_domain};
 pub use request::signature::SigV2;
 pub use server::connection::Server;
 pub use server::listen_socket::{ListenSocket, ServerStartError};
-pub use server::proxies::{InvalidProxyError, TrustedProxies};
+pub use server::proxies::{InvalidPathPrefixError, InvalidProxyError, TrustedProxies};
 pub use server::readiness::{HEALTH_PATH, READY_PATH};
 pub use server::tls::{TlsError, TlsFiles};
 
@@ -48,8 +48,10 @@ pub const DEFAULT_MAX_CONNECTIONS: usize = 1024;
 pub struct HttpConfig {
     /// Listen address; 127.0.0.1:9000 by default.
     pub listen: SocketAddr,
-    /// The region that signatures must name; `us-east-1` by default.
+    /// The gateway's region; `us-east-1` by default.
     pub region: String,
+    /// Whether signatures and new buckets may name other regions than the gateway's; off by default.
+    pub accepts_any_region: bool,
     /// Base domain for virtual-hosted requests. Requests to hosts outside this domain are parsed as
     /// path-style. If this is unset, all requests are path-style.
     ///
@@ -97,6 +99,7 @@ impl Default for HttpConfig {
         Self {
             listen: SocketAddr::from((Ipv4Addr::LOCALHOST, 9000)),
             region: "us-east-1".to_owned(),
+            accepts_any_region: false,
             domain: None,
             sigv2: SigV2::default(),
             max_connections: DEFAULT_MAX_CONNECTIONS,

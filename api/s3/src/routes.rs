@@ -23,6 +23,15 @@ pub trait RouteProvider: Sync {
     fn console_routes(&self, http_config: &HttpConfig) -> Option<Box<dyn ConsoleRoutes>>;
 }
 
+/// A health check of the whole cluster, which passes only if every object can be read.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ClusterProbe {
+    /// Whether objects must be storable too.
+    pub needs_writes: bool,
+    /// Whether the same must hold without any one host.
+    pub is_for_maintenance: bool,
+}
+
 /// The IAM, STS and admin APIs. They authenticate requests themselves, and bypass S3's request
 /// validation.
 #[async_trait::async_trait]
@@ -31,6 +40,8 @@ pub trait AdminApiRoutes: Send + Sync {
     fn matches(&self, parts: &Parts, rules: &RequestRules) -> bool;
     /// Handles a request for which [`AdminApiRoutes::matches`] returned true.
     async fn handle(&self, parts: Parts, body: Incoming) -> Result<HttpResponse, Rejection>;
+    /// Returns why the check fails, in words that anonymous clients may see.
+    async fn probe_cluster(&self, probe: ClusterProbe) -> Result<(), String>;
 }
 
 /// The web console's pages, which are served without authentication or auditing.

@@ -205,6 +205,7 @@ disks = [{disks}]
 {capacity_line}
 
 [gateway]
+any_region = true    # clients may sign for any region; to require one, replace this with `region`
 cache = "auto"
 master_key_file = "/etc/tenfour/master.key"
 console = "{any_address}:9001"
@@ -656,6 +657,10 @@ mod tests {
         let file = dir.path().join("cluster.toml");
         check_file(&file).unwrap();
         let shared_config = SharedConfig::from_table(config::read_table(&file).unwrap()).unwrap();
+        let gateway_options = shared_config
+            .expand_process_config(&shared_config.hosts[4], "gateway")
+            .unwrap();
+        assert_eq!(gateway_options["any_region"].as_bool(), Some(true));
         let count_hosts_with = |role| {
             shared_config
                 .hosts

@@ -53,9 +53,14 @@ pub struct UpArguments {
     /// Number of gateway processes.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=16))]
     pub gateways: u16,
-    /// Region of a new cluster [default: us-east-1].
+    /// Region of a new cluster, which clients must then sign for. Without it, the cluster is in
+    /// us-east-1 and accepts any region.
     #[arg(long, value_name = "REGION")]
     pub region: Option<String>,
+    /// Accept signatures for any region, even if the cluster was created with --region or by
+    /// release 0.4 or earlier.
+    #[arg(long)]
+    pub any_region: bool,
     /// Base domain for virtual-hosted-style URLs. For example, the bucket `photos` is then served
     /// at photos.DOMAIN. Pass "" to disable such URLs. Path-style requests always work.
     #[arg(long, value_name = "DOMAIN", default_value = "localhost", value_parser = parse_optional_domain)]
@@ -161,6 +166,7 @@ impl UpArguments {
             node_count: self.nodes,
             gateway_count: self.gateways,
             region: self.region.clone(),
+            any_region: self.any_region,
             domain: Some(self.domain.clone()).filter(|domain| !domain.is_empty()),
             fabric: self.fabric.clone(),
             etag_algorithm: self.etag.clone(),

@@ -13,8 +13,11 @@ pub struct LocalClusterPlan {
     pub format: u32,
     /// The cluster's id, 32 hexadecimal digits.
     pub cluster: String,
-    /// The S3 region that clients must use in SigV4 signatures.
+    /// The S3 region of the cluster.
     pub region: String,
+    /// Whether clients may sign for any region. Set if the cluster was created without one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub any_region: bool,
     /// The highest node id. The cluster's nodes have the ids 1 to `nodes`, except those in
     /// `removed`.
     pub nodes: u32,

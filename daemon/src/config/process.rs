@@ -292,9 +292,8 @@ pub struct GatewayFile {
     /// by RDMA (`x-amz-rdma-token`); 0 disables such requests.
     #[serde(default = "defaults::token_memory")]
     pub rdma_token_memory: ByteSize,
-    /// Address of the RDMA device that transfers the bodies of HTTP requests with
-    /// `x-amz-rdma-token`. Defaults to the first entry of `rdma_listen` that belongs to an RDMA
-    /// device. If there is none, the host's first RDMA device is used.
+    /// Restricts the transfers of HTTP requests with `x-amz-rdma-token` to the RDMA port that has
+    /// this address. By default, each client is served on the port that reaches it.
     pub rdma_address: Option<String>,
     /// The key of the RDMA Dynamically Connected (DC) transport (a 64-bit number, unrelated to S3
     /// keys), for clients that use NVIDIA's cuObject library. Must match the clients'
@@ -332,9 +331,13 @@ pub struct GatewayFile {
     /// Maximum number of concurrent HTTP connections.
     #[serde(default = "defaults::connections")]
     pub connections_max: usize,
-    /// The S3 region that clients must use in SigV4 signatures.
+    /// The S3 region of the cluster. Clients must sign for it, unless `any_region` is set.
     #[serde(default = "defaults::region")]
     pub region: String,
+    /// Accept signatures, and location constraints of new buckets, that name any region. Responses
+    /// and policy conditions still use `region`. `tenfour config new` sets this option.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub any_region: bool,
     /// Base domain for virtual-hosted-style requests. Without it, only path-style requests work.
     pub domain: Option<String>,
     /// Transport for shards between the gateway and the nodes: `auto`, `verbs`, `shm` or `tcp`.

@@ -15,12 +15,23 @@ pub struct ProxiesSection {
     /// `X-Forwarded-Proto` is `http`.
     #[serde(default)]
     pub end_tls: bool,
+    /// The sub-path under which the proxies serve the store, such as `/storage`. If set, it is the
+    /// only `X-Forwarded-Prefix` that counts. Otherwise any prefix counts that contains no bucket's
+    /// name, except in virtual-hosted requests.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub path_prefix: Option<String>,
 }
 
 impl ProxiesSection {
     pub fn to_trusted_proxies(&self) -> Result<TrustedProxies> {
-        TrustedProxies::new(&self.trusted, self.end_tls)
-            .context("invalid address or network in proxies.trusted")
+        let proxies = TrustedProxies::new(&self.trusted, self.end_tls)
+            .context("invalid address or network in proxies.trusted")?;
+        match &self.path_prefix {
+            Some(prefix) => proxies
+                .with_path_prefix(prefix)
+                .context("invalid proxies.path_prefix"),
+            None => Ok(proxies),
+        }
     }
 }
 
@@ -47,6 +58,8 @@ mod tests {
             error.contains("proxies.trusted") && error.contains("10.0.0.0/33"),
             "{error}"
         );
+        assert!(parse_proxies("trusted = []\npath_prefix = '/s3'").is_ok());
+        assert!(parse_proxies("trusted = []\npath_prefix = 's3'").is_err());
         assert!(
             toml::from_str::<ProxiesSection>("end_tls = true").is_err(),
             "`trusted` is required"

@@ -503,6 +503,7 @@ pub(super) fn build_rdma_config(gateway_file: &GatewayFile) -> Result<Option<Rdm
     let limits = gateway_file.client_limits(Machine::of_this_process())?;
     Ok(Some(RdmaConfig {
         region: gateway_file.region.clone(),
+        accepts_any_region: gateway_file.any_region,
         memory_bytes: gateway_file
             .rdma_memory
             .as_usize()
@@ -561,15 +562,16 @@ fn build_rdma_token_config(gateway_file: &GatewayFile) -> Result<TokenConfig> {
     let endpoints = Fabric::Auto
         .listen_endpoints(&gateway_file.rdma_listen)
         .context("invalid rdma_listen")?;
-    let listen_ip = endpoints
+    let preferred_addresses = endpoints
         .iter()
-        .find_map(|listen_endpoint| match &listen_endpoint.endpoint {
+        .filter_map(|listen_endpoint| match &listen_endpoint.endpoint {
             Endpoint::Verbs(address) if !address.ip().is_unspecified() => Some(address.ip()),
             Endpoint::VerbsHost(name) => resolve_listen_address(&HostPort::Name(name.clone()))
                 .ok()
                 .map(|address| address.ip()),
             _ => None,
-        });
+        })
+        .collect();
     let configured_ip = gateway_file
         .rdma_address
         .as_deref()
@@ -586,7 +588,8 @@ fn build_rdma_token_config(gateway_file: &GatewayFile) -> Result<TokenConfig> {
     let dc_key = gateway_file.rdma_dc_key.unwrap_or(default_config.dc_key);
     Ok(TokenConfig {
         memory_bytes,
-        address: configured_ip.or(listen_ip),
+        address: configured_ip,
+        preferred_addresses,
         dc_key,
         ..default_config
     })
@@ -596,6 +599,7 @@ pub(super) fn build_http_config(gateway_file: &GatewayFile) -> Result<HttpConfig
     Ok(HttpConfig {
         listen: resolve_or_use_wildcard(&gateway_file.listen).context("listen")?,
         region: gateway_file.region.clone(),
+        accepts_any_region: gateway_file.any_region,
         domain: gateway_file.domain.clone(),
         sigv2: parse_sigv2(&gateway_file.sigv2)?,
         max_connections: gateway_file.connections_max,

@@ -1,15 +1,21 @@
 //! Tests requests that come through a proxy, such as a load balancer. Policies and the audit log
-//! must see the original client's address.
+//! must see the original client's address, and signatures must survive what proxies change.
 
-use crate::support::client::TestRequest;
+use crate::support::client::{
+    TestRequest, TestResponse, post_form_request, send_on_new_connection,
+};
 use crate::support::model::Model;
 use crate::support::{ALICE, ModelServer};
-use hyper::StatusCode;
+use bytes::Bytes;
+use http_body_util::Full;
+use hyper::{Request, StatusCode};
 use std::sync::Arc;
 use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_ops::audit::{AuditConfig, AuditLog, AuditTarget, LogFileConfig, OnFailure};
 use tenfour_ops::requester::POLICY_DOCUMENT;
 use tenfour_s3::{HttpConfig, TrustedProxies};
+use tenfour_types::sigv4::{ALGORITHM, CanonicalRequest, SigningKey, canonical_query};
+use time::{Duration, OffsetDateTime};
 
 /// Denies reads unless they use TLS and come from 203.0.113.0/24.
 const RESTRICTIVE_POLICY: &str = r#"{"Version": "2012-10-17", "Statement": [
@@ -122,4 +128,197 @@ async fn policies_and_audit_log_see_clients_behind_trusted_proxies() {
         (statuses, source_addresses),
         (vec![StatusCode::FORBIDDEN], vec!["127.0.0.1".to_owned()])
     );
+}
+
+/// Starts a server with the object `photos/k`.
+async fn start_behind(trusted_proxies: TrustedProxies) -> ModelServer {
+    let model = Model::default();
+    model.add_user(ALICE.0, ALICE.1, false);
+    let config = HttpConfig {
+        trusted_proxies,
+        accepts_any_region: true,
+        ..HttpConfig::default()
+    };
+    let server = ModelServer::start_with_model(model, config).await;
+    for (path, body) in [("/photos", ""), ("/photos/k", "data")] {
+        let request = TestRequest::new("PUT", path, ALICE).body(body);
+        assert_eq!(request.send(server.address).await.status, StatusCode::OK);
+    }
+    server
+}
+
+fn local_proxy() -> TrustedProxies {
+    TrustedProxies::new(&["127.0.0.1"], false).unwrap()
+}
+
+/// Removes `prefix` from the path and reports it, as a proxy does.
+async fn forward(
+    server: &ModelServer,
+    mut request: Request<Full<Bytes>>,
+    prefix: &str,
+) -> TestResponse {
+    let uri = request.uri().to_string();
+    let rest = uri.strip_prefix(prefix).unwrap().trim_start_matches('/');
+    *request.uri_mut() = format!("/{rest}").parse().unwrap();
+    let headers = request.headers_mut();
+    headers.append("x-forwarded-prefix", prefix.parse().unwrap());
+    send_on_new_connection(server.address, request).await
+}
+
+async fn send_under(server: &ModelServer, request: TestRequest, prefix: &str) -> TestResponse {
+    forward(server, request.build(server.address), prefix).await
+}
+
+fn presigned_get(path: &str, region: &str, age: Duration) -> Request<Full<Bytes>> {
+    let signed_at = OffsetDateTime::now_utc() - age;
+    let date = signed_at.date().to_string().replace('-', "");
+    let (hour, minute, second) = signed_at.to_hms();
+    let timestamp = format!("{date}T{hour:02}{minute:02}{second:02}Z");
+    let scope = format!("{date}/{region}/s3/aws4_request");
+    let credential = format!("{}/{scope}", ALICE.0);
+    let query = canonical_query([
+        ("X-Amz-Algorithm", ALGORITHM),
+        ("X-Amz-Credential", &credential),
+        ("X-Amz-Date", &timestamp),
+        ("X-Amz-Expires", "600"),
+        ("X-Amz-SignedHeaders", "host"),
+    ]);
+    let canonical_request = CanonicalRequest {
+        method: "GET",
+        path,
+        query: &query,
+        headers: &[("host", "localhost")],
+        payload_hash: "UNSIGNED-PAYLOAD",
+    };
+    let string_to_sign = canonical_request.string_to_sign(&timestamp, &scope);
+    let signature = SigningKey::derive_for_scope(ALICE.1, &scope).sign(string_to_sign.as_bytes());
+    let uri = format!("{path}?{query}&X-Amz-Signature={}", hex::encode(signature));
+    let request = Request::get(uri).header("host", "localhost");
+    request.body(Full::default()).unwrap()
+}
+
+#[tokio::test]
+async fn store_is_served_under_a_sub_path() {
+    let server = start_behind(local_proxy()).await;
+    let prefix = "/api/s3";
+    let key = "/api/s3/photos/a//../%C3%A4%20%2B%25";
+    let put_request = TestRequest::new("PUT", key, ALICE).body("odd");
+    let response = send_under(&server, put_request, prefix).await;
+    assert_eq!(response.status, StatusCode::OK, "{}", response.text());
+    let get_request = TestRequest::new("GET", &key[prefix.len()..], ALICE);
+    assert_eq!(get_request.send(server.address).await.text(), "odd");
+    // An application may also sign the path without the prefix.
+    let get_request = get_request.unsigned_header("x-forwarded-prefix", prefix);
+    assert_eq!(get_request.send(server.address).await.text(), "odd");
+    for root in ["/api/s3", "/api/s3/"] {
+        let response = send_under(&server, TestRequest::new("GET", root, ALICE), prefix).await;
+        assert!(response.text().contains("<Name>photos</Name>"), "{root}");
+        let sts_request = TestRequest::new("POST", root, ALICE)
+            .header("content-type", "application/x-www-form-urlencoded")
+            .body("Action=GetCallerIdentity&Version=2011-06-15")
+            .service("sts");
+        let response = send_under(&server, sts_request, prefix).await;
+        assert_eq!(response.status, StatusCode::OK, "{}", response.text());
+    }
+    for region in ["us-east-1", "US"] {
+        let response = forward(&server, presigned_get(key, region, Duration::ZERO), prefix).await;
+        assert_eq!(response.text(), "odd");
+        let response = forward(&server, presigned_get(key, region, Duration::HOUR), prefix).await;
+        assert_eq!(response.code(), "AccessDenied");
+    }
+    let now = OffsetDateTime::now_utc();
+    let form = post_form_request("/api/s3/photos", ALICE, now, now + Duration::HOUR);
+    let response = forward(&server, form, prefix).await;
+    assert_eq!(
+        response.headers["location"],
+        "http://localhost/api/s3/photos/k"
+    );
+    let forged_request = TestRequest::new("GET", key, (ALICE.0, "wrong"));
+    let response = send_under(&server, forged_request, prefix).await;
+    assert_eq!(response.code(), "SignatureDoesNotMatch");
+    assert!(response.text().contains(key), "{}", response.text());
+    let create_request = TestRequest::new("PUT", "/api/s3/api", ALICE);
+    let response = send_under(&server, create_request, prefix).await;
+    assert_eq!(response.code(), "InvalidRequest");
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn path_prefix_cannot_redirect_a_signature_to_another_object() {
+    let get = |path| TestRequest::new("GET", path, ALICE);
+    let server = start_behind(TrustedProxies::default()).await;
+    let response = send_under(&server, get("/s3/photos/k"), "/s3").await;
+    assert_eq!(response.code(), "SignatureDoesNotMatch");
+    server.stop().await;
+    // This signature is for the key `photos/k`. The proxy passes on the client's header.
+    let server = start_behind(local_proxy()).await;
+    let response = send_under(&server, get("/photos/photos/k"), "/photos").await;
+    assert_eq!(response.code(), "SignatureDoesNotMatch");
+    server.stop().await;
+    let server = start_behind(local_proxy().with_path_prefix("/photos").unwrap()).await;
+    let response = send_under(&server, get("/photos/photos/k"), "/photos").await;
+    assert_eq!(response.text(), "data");
+    let response = send_under(&server, get("/s3/photos/k"), "/s3").await;
+    assert_eq!(response.code(), "SignatureDoesNotMatch");
+    // Under the prefix, this signature is for the bucket `k`.
+    let replayed_request = get("/photos/k").unsigned_header("x-forwarded-prefix", "/photos");
+    let response = replayed_request.send(server.address).await;
+    assert_eq!(response.code(), "SignatureDoesNotMatch");
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn signature_survives_a_changed_accept_encoding_only() {
+    let server = start_behind(TrustedProxies::default()).await;
+    let send_changed = async |request: TestRequest, name: &'static str, value: Option<&str>| {
+        let mut request = request.build(server.address);
+        request.headers_mut().remove(name);
+        if let Some(value) = value {
+            request.headers_mut().insert(name, value.parse().unwrap());
+        }
+        send_on_new_connection(server.address, request).await
+    };
+    let get =
+        |encoding| TestRequest::new("GET", "/photos/k", ALICE).header("accept-encoding", encoding);
+    for (signed, arrived) in [
+        ("identity", Some("br, zstd")),
+        ("identity", None),
+        ("gzip", Some("gzip, br")),
+        ("gzip", None),
+        ("deflate", Some("deflate")),
+    ] {
+        let response = send_changed(get(signed), "accept-encoding", arrived).await;
+        assert_eq!(response.text(), "data", "{signed} {arrived:?}");
+    }
+    let sts_request = TestRequest::new(
+        "GET",
+        "/?Action=GetCallerIdentity&Version=2011-06-15",
+        ALICE,
+    )
+    .header("accept-encoding", "identity")
+    .service("sts");
+    let response = send_changed(sts_request, "accept-encoding", Some("br")).await;
+    assert_eq!(response.status, StatusCode::OK, "{}", response.text());
+    let conditional_request = get("gzip").header("if-none-match", "a");
+    let response = send_changed(conditional_request, "if-none-match", Some("b")).await;
+    assert_eq!(response.code(), "SignatureDoesNotMatch");
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn signed_requests_reach_objects_at_minio_health_paths() {
+    let server = start_behind(TrustedProxies::default()).await;
+    let path = "/minio/health/live";
+    for (path, body) in [("/minio", ""), (path, "object")] {
+        let request = TestRequest::new("PUT", path, ALICE).body(body);
+        assert_eq!(request.send(server.address).await.status, StatusCode::OK);
+    }
+    let response = TestRequest::new("GET", path, ALICE)
+        .send(server.address)
+        .await;
+    assert_eq!(response.text(), "object");
+    let probe = Request::get(path).header("host", "x").body(Full::default());
+    let response = send_on_new_connection(server.address, probe.unwrap()).await;
+    assert_eq!(response.text(), "ok\n");
+    server.stop().await;
 }

@@ -41,6 +41,10 @@ async fn wait_for_readiness(address: SocketAddr, not_ready_reason: Option<&str>)
             send_probe(address, HEALTH_PATH).await,
             (StatusCode::OK, "ok\n".to_owned())
         );
+        assert_eq!(
+            send_probe(address, "/minio/health/live").await.0,
+            StatusCode::OK
+        );
         let (status, text) = send_probe(address, READY_PATH).await;
         match not_ready_reason {
             None if status == StatusCode::OK => return,
@@ -58,6 +62,24 @@ async fn wait_for_readiness(address: SocketAddr, not_ready_reason: Option<&str>)
     }
 }
 
+/// Polls MinIO's readiness, write and read probes until all return `expected_status`.
+async fn wait_for_minio_probes(address: SocketAddr, expected_status: StatusCode) {
+    let started_at = Instant::now();
+    for name in ["ready", "cluster", "cluster/read"] {
+        loop {
+            let (status, text) = send_probe(address, &format!("/minio/health/{name}")).await;
+            if status == expected_status {
+                break;
+            }
+            assert!(
+                started_at.elapsed() < READINESS_TIMEOUT,
+                "{name}: {status} {text}"
+            );
+            sleep(Duration::from_millis(50)).await;
+        }
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn readiness_probe_reports_why_gateway_cannot_serve() {
     let mut cluster = Cluster::start(3, 1).await;
@@ -66,9 +88,20 @@ async fn readiness_probe_reports_why_gateway_cannot_serve() {
     let address = http_server.local_addr();
     let server_task = tokio::spawn(http_server.run(std::future::pending()));
     wait_for_readiness(address, None).await;
+    let heartbeat_task = cluster.spawn_heartbeat_task();
+    wait_for_minio_probes(address, StatusCode::OK).await;
+    // The only metadata replica cannot be spared.
+    assert_eq!(
+        send_probe(address, "/minio/health/cluster?maintenance=true")
+            .await
+            .0,
+        StatusCode::PRECONDITION_FAILED
+    );
+    heartbeat_task.abort();
     cluster.stop_node(1).await;
     cluster.stop_node(2).await;
     wait_for_readiness(address, Some("only 1 of 3 nodes are reachable")).await;
+    wait_for_minio_probes(address, StatusCode::SERVICE_UNAVAILABLE).await;
     // With three nodes, a stripe has 8 data and 4 parity shards, 4 on each node. Any two nodes
     // therefore hold the 8 shards that a read needs.
     cluster.start_node(1).await;

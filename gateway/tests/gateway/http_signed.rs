@@ -1,6 +1,6 @@
 //! Tests of signature variants, signing regions, POST form responses and TLS clients.
 
-use crate::support::client::{TestRequest, send_on_new_connection};
+use crate::support::client::{TestRequest, post_form_request, send_on_new_connection};
 use crate::support::model::Model;
 use crate::support::{ALICE, BOB, ModelServer};
 use aws_lc_rs::hmac;
@@ -124,6 +124,47 @@ async fn wrong_region_error_names_the_right_region() {
     assert!(
         error_text.contains("<Region>eu-test-1</Region>"),
         "{error_text}"
+    );
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn any_region_serves_all_regions_and_reports_its_own() {
+    let server = start_server_with_bucket(HttpConfig {
+        region: "RegionOne".to_owned(),
+        accepts_any_region: true,
+        ..HttpConfig::default()
+    })
+    .await;
+    for (index, region) in ["garage", "US", "nl_ams.1", ""].into_iter().enumerate() {
+        let send = async |method, path: &str, credentials, body: &str| {
+            let request = TestRequest::new(method, path, credentials).region(region);
+            request.body(body.to_owned()).send(server.address).await
+        };
+        let bucket = format!("/bucket-{index}");
+        let configuration = format!(
+            "<CreateBucketConfiguration><LocationConstraint>{region}</LocationConstraint>\
+             </CreateBucketConfiguration>"
+        );
+        let response = send("PUT", &bucket, ALICE, &configuration).await;
+        assert_eq!(response.status, StatusCode::OK, "{}", response.text());
+        let response = send("HEAD", &bucket, ALICE, "").await;
+        assert_eq!(response.headers["x-amz-bucket-region"], "RegionOne");
+        let key = format!("{bucket}/a%20b");
+        send("PUT", &key, ALICE, "data").await;
+        assert_eq!(send("GET", &key, ALICE, "").await.text(), "data");
+        assert_eq!(send("GET", &key, BOB, "").await.code(), "AccessDenied");
+        let response = send("GET", &key, (ALICE.0, "wrong"), "").await;
+        assert_eq!(response.code(), "SignatureDoesNotMatch");
+    }
+    let now = OffsetDateTime::now_utc();
+    let form = post_form_request("/photos", ALICE, now, now + Duration::HOUR);
+    let response = send_on_new_connection(server.address, form).await;
+    assert_eq!(
+        response.status,
+        StatusCode::NO_CONTENT,
+        "{}",
+        response.text()
     );
     server.stop().await;
 }

@@ -112,6 +112,28 @@ pub async fn put_bytes(client: &Client, key: &str, bytes: &[u8]) -> Result<(), E
         .map(drop)
 }
 
+#[tokio::test]
+async fn login_for_another_region_needs_any_region() {
+    for accepts_any_region in [false, true] {
+        let rdma_server = RdmaTestServer::start(model_with_bucket().await, |config| {
+            config.region = "eu-test-1".to_owned();
+            config.accepts_any_region = accepts_any_region;
+        })
+        .await;
+        let endpoint = &rdma_server.tcp_endpoint;
+        assert_eq!(
+            RawClient::log_in(endpoint, ALICE).await.is_ok(),
+            accepts_any_region
+        );
+        assert!(
+            RawClient::log_in(endpoint, (ALICE.0, "wrong"))
+                .await
+                .is_err()
+        );
+        rdma_server.stop().await;
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn login_requires_secret_key_and_failures_are_indistinguishable() {
     let rdma_server = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;

@@ -8,7 +8,7 @@
 //! and a cluster-wide secret, the session keyring. The derived key grants nothing without the
 //! session token ([`super::session`]).
 
-use crate::errors::{self, to_s3_error};
+use crate::errors::{self, Rejection, to_s3_error};
 use s3s::auth::{S3Auth, SecretKey};
 use s3s::{S3ErrorCode, S3Result};
 use std::sync::Arc;
@@ -61,4 +61,17 @@ impl S3Auth for SecretKeyProvider {
             to_s3_error(errors::rejection(S3ErrorCode::InvalidAccessKeyId, message))
         })
     }
+}
+
+pub(super) async fn fetch_secret_key(
+    secret_key_provider: &impl S3Auth,
+    access_key: &str,
+) -> Result<SecretKey, Rejection> {
+    let secret_key = secret_key_provider.get_secret_key(access_key).await;
+    secret_key.map_err(|error| {
+        errors::rejection(
+            error.code().clone(),
+            error.message().unwrap_or_default().to_owned(),
+        )
+    })
 }

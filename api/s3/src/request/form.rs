@@ -65,6 +65,45 @@ pub fn malformed_form_error() -> Rejection {
     errors::rejection(S3ErrorCode::MalformedPOSTRequest, message)
 }
 
+/// Why the fields of a form cannot be parsed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FormError {
+    Malformed,
+    /// The input ends before the file starts.
+    Incomplete,
+    TooManyFields,
+    FieldsTooLarge,
+    BoundaryTooLong,
+}
+
+impl From<FormError> for Rejection {
+    fn from(error: FormError) -> Self {
+        let code = S3ErrorCode::MaxPostPreDataLengthExceededError;
+        match error {
+            FormError::Malformed | FormError::Incomplete => malformed_form_error(),
+            FormError::TooManyFields => errors::rejection(
+                code,
+                format!("The form exceeds the limit of {FIELDS_MAX} fields before its file."),
+            ),
+            FormError::FieldsTooLarge => errors::rejection(
+                code,
+                format!(
+                    "The fields before the form's file exceed the limit of {} KiB. The file must be \
+                     in a field named 'file'.",
+                    FIELDS_BYTES_MAX >> 10
+                ),
+            ),
+            FormError::BoundaryTooLong => errors::rejection(
+                S3ErrorCode::MalformedPOSTRequest,
+                format!(
+                    "The form's boundary exceeds the limit of {} bytes.",
+                    BOUNDARY_BYTES_MAX - 2
+                ),
+            ),
+        }
+    }
+}
+
 /// Reads a form's body up to the start of its file, and parses the fields.
 pub async fn receive_fields(
     mut body: Incoming,
@@ -89,26 +128,23 @@ pub async fn receive_fields(
         if body.is_end_stream() {
             progress.mark_drained();
         }
-        if let Some(ParsedForm {
-            boundary,
-            fields,
-            remaining_input,
-        }) = ParsedForm::parse(&received_bytes)
-        {
-            let mut scanner = FormFileScanner::new(boundary);
-            let initial_data = scanner.push(remaining_input);
-            return Ok(FormUpload {
-                fields,
-                file: FormFile {
-                    initial_data,
-                    scanner,
-                    body,
-                    progress: progress.clone(),
-                },
-            });
-        }
+        let form = match ParsedForm::parse(&received_bytes) {
+            Err(FormError::Incomplete) => continue,
+            result => result?,
+        };
+        let mut scanner = FormFileScanner::new(form.boundary);
+        let initial_data = scanner.push(form.remaining_input);
+        return Ok(FormUpload {
+            fields: form.fields,
+            file: FormFile {
+                initial_data,
+                scanner,
+                body,
+                progress: progress.clone(),
+            },
+        });
     }
-    Err(malformed_form_error())
+    Err(FormError::Incomplete.into())
 }
 
 /// Builds a placeholder request that s3s routes to PostObject, with `upload` in its extensions.
@@ -141,38 +177,52 @@ pub struct ParsedForm<'a> {
 }
 
 impl<'a> ParsedForm<'a> {
-    /// Parses the fields before the file. Returns `None` if the input is malformed or ends before
-    /// the file starts.
-    pub fn parse(bytes: &'a [u8]) -> Option<Self> {
-        let (boundary, mut rest) = split_once(bytes.trim_ascii_start(), b"\r\n")?;
-        if boundary.len() > BOUNDARY_BYTES_MAX || !boundary.starts_with(b"--") {
-            return None;
+    /// Parses the fields before the file.
+    pub fn parse(bytes: &'a [u8]) -> Result<Self, FormError> {
+        match Self::parse_without_size_limit(bytes) {
+            Ok(form) if bytes.len() - form.remaining_input.len() > FIELDS_BYTES_MAX => {
+                Err(FormError::FieldsTooLarge)
+            }
+            Err(FormError::Incomplete) if bytes.len() >= FIELDS_BYTES_MAX => {
+                Err(FormError::FieldsTooLarge)
+            }
+            result => result,
+        }
+    }
+
+    fn parse_without_size_limit(bytes: &'a [u8]) -> Result<Self, FormError> {
+        let bytes = bytes.trim_ascii_start();
+        if !bytes.starts_with(b"--") {
+            return Err(FormError::Malformed);
+        }
+        let (boundary, mut rest) = split_once(bytes, b"\r\n").ok_or(FormError::Incomplete)?;
+        if boundary.len() > BOUNDARY_BYTES_MAX {
+            return Err(FormError::BoundaryTooLong);
         }
         let part_separator = [b"\r\n", boundary, b"\r\n"].concat();
         let mut fields = FormFields::new();
         for _ in 0..=FIELDS_MAX {
-            let (headers, content) = split_once(rest, b"\r\n\r\n")?;
-            let mut header_fields = std::str::from_utf8(headers)
-                .ok()?
-                .lines()
-                .filter_map(|line| line.split_once(':'));
-            let (_, disposition) =
-                header_fields.find(|(name, _)| name.eq_ignore_ascii_case("content-disposition"))?;
-            let parameters = DispositionParameters::parse(disposition)?;
-            let name = parameters.get("name")?.to_ascii_lowercase();
-            if name == "file" {
-                let fields = substitute_file_name(fields, &parameters.file_name()?)?;
-                return Some(Self {
+            let (headers, content) = split_once(rest, b"\r\n\r\n").ok_or(FormError::Incomplete)?;
+            let parameters =
+                DispositionParameters::from_part_headers(headers).ok_or(FormError::Malformed)?;
+            let name = parameters.get("name").ok_or(FormError::Malformed)?;
+            if name.eq_ignore_ascii_case("file") {
+                let file_name = parameters.file_name().ok_or(FormError::Malformed)?;
+                let fields =
+                    substitute_file_name(fields, &file_name).ok_or(FormError::FieldsTooLarge)?;
+                return Ok(Self {
                     boundary,
                     fields,
                     remaining_input: content,
                 });
             }
-            let (value, remainder) = split_once(content, &part_separator)?;
-            fields.insert(name, std::str::from_utf8(value).ok()?.to_owned());
+            let (value, remainder) =
+                split_once(content, &part_separator).ok_or(FormError::Incomplete)?;
+            let value = std::str::from_utf8(value).map_err(|_| FormError::Malformed)?;
+            fields.insert(name.to_ascii_lowercase(), value.to_owned());
             rest = remainder;
         }
-        None
+        Err(FormError::TooManyFields)
     }
 }
 
@@ -201,6 +251,15 @@ fn split_once<'a>(bytes: &'a [u8], separator: &[u8]) -> Option<(&'a [u8], &'a [u
 struct DispositionParameters<'a>(Vec<(&'a str, String)>);
 
 impl<'a> DispositionParameters<'a> {
+    fn from_part_headers(headers: &'a [u8]) -> Option<Self> {
+        let (_, disposition) = std::str::from_utf8(headers)
+            .ok()?
+            .lines()
+            .filter_map(|line| line.split_once(':'))
+            .find(|(name, _)| name.eq_ignore_ascii_case("content-disposition"))?;
+        Self::parse(disposition)
+    }
+
     /// Parses `; name=value; name="value"`.
     fn parse(disposition: &'a str) -> Option<Self> {
         let (_, mut rest) = disposition.split_once(';')?;
@@ -280,7 +339,10 @@ mod tests {
             "name=\"file\"; filename=\"C:\\b\\c d.png\"",
             file_disposition,
         );
-        ParsedForm::parse(form.as_bytes())?.fields.remove("key")
+        ParsedForm::parse(form.as_bytes())
+            .ok()?
+            .fields
+            .remove("key")
     }
 
     #[test]
@@ -326,19 +388,61 @@ mod tests {
                 .remaining_input,
             b"\r\n--\r\n--x--\r\n"
         );
-        for prefix_len in 0..SAMPLE_FORM.find("name=\"file\"").unwrap() {
+        for prefix_len in 2..SAMPLE_FORM.find("name=\"file\"").unwrap() {
             assert_eq!(
                 ParsedForm::parse(&SAMPLE_FORM.as_bytes()[..prefix_len]),
-                None,
+                Err(FormError::Incomplete),
                 "{prefix_len}"
             );
         }
         let form_with_long_boundary =
             SAMPLE_FORM.replace("--x", &"-".repeat(BOUNDARY_BYTES_MAX + 1));
-        assert_eq!(ParsedForm::parse(form_with_long_boundary.as_bytes()), None);
+        assert_eq!(
+            ParsedForm::parse(form_with_long_boundary.as_bytes()),
+            Err(FormError::BoundaryTooLong)
+        );
         let form_with_long_key = SAMPLE_FORM
             .replace("c d.png", &"n".repeat(1000))
             .replace("a/", &FILE_NAME_VARIABLE.repeat(1000));
-        assert_eq!(ParsedForm::parse(form_with_long_key.as_bytes()), None);
+        assert_eq!(
+            ParsedForm::parse(form_with_long_key.as_bytes()),
+            Err(FormError::FieldsTooLarge)
+        );
+    }
+
+    #[test]
+    fn form_limits_are_exact_and_named() {
+        let parse_error = |field_count: usize, padding_len: usize, received_len: usize| {
+            let field = "--x\r\nContent-Disposition: form-data; name=f\r\n\r\n\r\n";
+            let mut form = field.repeat(field_count);
+            form.insert_str(field.len() - 2, &"p".repeat(padding_len));
+            form += "--x\r\nContent-Disposition: form-data; name=file\r\n\r\ndata";
+            form.truncate(received_len);
+            ParsedForm::parse(form.as_bytes()).err()
+        };
+        assert_eq!(parse_error(FIELDS_MAX, 0, usize::MAX), None);
+        assert_eq!(
+            parse_error(FIELDS_MAX + 1, 0, usize::MAX),
+            Some(FormError::TooManyFields)
+        );
+        // The boundaries and headers of one field and of the file take 99 bytes.
+        let padding_max = FIELDS_BYTES_MAX - 99;
+        for received_len in [FIELDS_BYTES_MAX, usize::MAX] {
+            assert_eq!(parse_error(1, padding_max, received_len), None);
+            assert_eq!(
+                parse_error(1, padding_max + 1, received_len),
+                Some(FormError::FieldsTooLarge)
+            );
+        }
+        for error in [FormError::TooManyFields, FormError::FieldsTooLarge] {
+            assert_eq!(
+                Rejection::from(error).code(),
+                "MaxPostPreDataLengthExceededError"
+            );
+        }
+        assert_eq!(
+            ParsedForm::parse(&vec![b'x'; FIELDS_BYTES_MAX]),
+            Err(FormError::Malformed)
+        );
     }
 }

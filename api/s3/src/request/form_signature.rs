@@ -2,6 +2,7 @@
 //! POST policy that is signed with SigV4 or SigV2.
 
 use super::auth::conditions::form_signature_conditions;
+use super::credentials::fetch_secret_key;
 use super::form::FormFields;
 use super::normalize::dates;
 use super::signature::{RequestRules, SigV2};
@@ -10,7 +11,7 @@ use aws_lc_rs::hmac;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use s3s::S3ErrorCode;
-use s3s::auth::{S3Auth, SecretKey};
+use s3s::auth::S3Auth;
 use tenfour_ops::requester::Requester;
 use tenfour_types::sigv4::{ALGORITHM, SigningKey};
 use time::{Duration, OffsetDateTime};
@@ -111,7 +112,7 @@ fn parse_and_check_credential<'a>(
              key>/YYYYMMDD/<region>/s3/aws4_request\".";
         return Err(invalid_argument(message.to_owned()));
     };
-    if region != rules.region {
+    if !rules.accepts_region(region) {
         let message = format!(
             "The region '{region}' in x-amz-credential is wrong; expecting '{}'.",
             rules.region
@@ -140,17 +141,4 @@ fn parse_and_check_credential<'a>(
         ));
     }
     Ok((access_key, [credential_date, region, service, terminator]))
-}
-
-async fn fetch_secret_key(
-    secret_key_provider: &impl S3Auth,
-    access_key: &str,
-) -> Result<SecretKey, Rejection> {
-    let secret_key = secret_key_provider.get_secret_key(access_key).await;
-    secret_key.map_err(|error| {
-        errors::rejection(
-            error.code().clone(),
-            error.message().unwrap_or_default().to_owned(),
-        )
-    })
 }

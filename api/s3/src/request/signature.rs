@@ -5,13 +5,12 @@
 
 use super::normalize::dates;
 use crate::errors::{self, Rejection};
-use crate::query::{Query, percent_decode};
+use crate::query::Query;
 use hyper::header::HeaderValue;
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, Uri, header};
 use s3s::S3ErrorCode;
-use std::collections::{BTreeSet, HashSet};
-use tenfour_types::sigv4::{self, CanonicalRequest};
+use std::collections::HashSet;
 use time::format_description::BorrowedFormatItem;
 use time::macros::format_description;
 use time::{Duration, OffsetDateTime, UtcOffset};
@@ -23,7 +22,7 @@ const BASIC_DATE_FORMAT: &[BorrowedFormatItem<'_>] =
     format_description!("[year][month][day]T[hour][minute][second]Z");
 
 /// The header in which SDKs send the request date.
-const AMZ_DATE_HEADER: &str = "x-amz-date";
+pub(super) const AMZ_DATE_HEADER: &str = "x-amz-date";
 
 /// Header in which the Dell backend of NVIDIA's NIXL transfer library sends its RDMA descriptor.
 /// The header affects the request, so it must be signed like an `x-amz-*` header.
@@ -31,7 +30,7 @@ pub const RDMA_INFO_HEADER: &str = "x-rdma-info";
 /// Maximum validity of a SigV4 presigned URL (the S3 limit).
 const EXPIRES_MAX_SECONDS: i64 = 7 * 24 * 60 * 60;
 /// The region that clients use in signatures until they have discovered the gateway's region.
-const DEFAULT_REGION: &str = "us-east-1";
+pub(super) const DEFAULT_REGION: &str = "us-east-1";
 
 /// Query parameters that identify presigned URLs.
 const PRESIGNED_V4_PARAMETERS: [&str; 3] =
@@ -54,12 +53,20 @@ pub enum SigV2 {
 /// Settings against which requests are validated.
 #[derive(Debug, Clone)]
 pub struct RequestRules {
-    /// The region that signatures must name.
+    /// The gateway's region.
     pub region: String,
+    /// Whether signatures may name other regions than the gateway's.
+    pub accepts_any_region: bool,
     /// The kinds of request that may be signed with SigV2.
     pub sigv2: SigV2,
     /// The domain for virtual-hosted-style buckets.
     pub domain: Option<String>,
+}
+
+impl RequestRules {
+    pub(super) fn accepts_region(&self, region: &str) -> bool {
+        self.accepts_any_region || region == self.region
+    }
 }
 
 /// How a request is signed.
@@ -287,7 +294,7 @@ fn check_presigned_v4(
 
 /// Splits a SigV4 credential into the access key and the scope
 /// (`date/region/service/aws4_request`). The access key may itself contain slashes.
-fn split_credential(credential: &str) -> Option<(&str, &str)> {
+pub(super) fn split_credential(credential: &str) -> Option<(&str, &str)> {
     let slash_index = credential.rmatch_indices('/').nth(3)?.0;
     let (access_key, scope) = credential.split_at(slash_index);
     let scope = scope.strip_prefix('/')?;
@@ -348,7 +355,7 @@ pub fn copy_date_header(headers: &mut HeaderMap, signature: &SignatureKind) {
 }
 
 /// Returns the names of the headers that a SigV4 signature covers, separated by semicolons.
-fn signed_header_list(headers: &HeaderMap, query: Option<&str>) -> Option<String> {
+pub(super) fn signed_header_list(headers: &HeaderMap, query: Option<&str>) -> Option<String> {
     match headers.get(header::AUTHORIZATION) {
         Some(value) => {
             authorization_field(value.to_str().ok()?, "SignedHeaders").map(str::to_owned)
@@ -378,76 +385,6 @@ pub fn restore_dropped_headers(parts: &mut Parts) {
             .entry(name)
             .or_insert(HeaderValue::from_static(value));
     }
-}
-
-/// Returns the canonical request and the string to sign of a SigV4 request, as it arrived. A client
-/// can compare them with its own to find what a proxy has changed.
-pub fn describe_signed_request(
-    method: &Method,
-    uri: &Uri,
-    headers: &HeaderMap,
-) -> Option<(String, String)> {
-    let query = Query::parse(uri.query())?;
-    let header_text = |name: &str| headers.get(name)?.to_str().ok();
-    let (credential, timestamp, payload_hash) = match header_text("authorization") {
-        Some(authorization) => (
-            credential_field(authorization)?,
-            header_text(AMZ_DATE_HEADER).or_else(|| header_text("date"))?,
-            header_text("x-amz-content-sha256")?,
-        ),
-        None => (
-            query.get("X-Amz-Credential")?,
-            query.get("X-Amz-Date")?,
-            "UNSIGNED-PAYLOAD",
-        ),
-    };
-    let signed_names = signed_header_list(headers, uri.query())?.to_ascii_lowercase();
-    let signed_names: BTreeSet<&str> = signed_names.split(';').collect();
-    let values: Vec<String> = signed_names
-        .iter()
-        .map(|name| displayed_header_value(headers, name))
-        .collect();
-    let signed_headers: Vec<_> = signed_names
-        .into_iter()
-        .zip(values.iter().map(String::as_str))
-        .collect();
-    let request = CanonicalRequest {
-        method: method.as_str(),
-        path: &sigv4::encode_path(&percent_decode(uri.path(), false)?),
-        query: &sigv4::canonical_query(
-            query.pairs().filter(|(name, _)| *name != "X-Amz-Signature"),
-        ),
-        headers: &signed_headers,
-        payload_hash,
-    };
-    let (_, scope) = split_credential(credential)?;
-    Some((request.to_text(), request.string_to_sign(timestamp, scope)))
-}
-
-/// Returns a header's canonical value. Headers that a proxy may have added for the gateway's eyes
-/// only are hidden, because anybody can list them as signed.
-fn displayed_header_value(headers: &HeaderMap, name: &str) -> String {
-    const SHOWN_PREFIXES: [&str; 10] = [
-        "host",
-        "x-amz-",
-        "amz-",
-        "content-",
-        "accept",
-        "if-",
-        "range",
-        "date",
-        "expect",
-        "user-agent",
-    ];
-    if !SHOWN_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
-        return "HIDDEN".to_owned();
-    }
-    let normalize = |value: &HeaderValue| {
-        let text = String::from_utf8_lossy(value.as_bytes());
-        text.split_ascii_whitespace().collect::<Vec<_>>().join(" ")
-    };
-    let values: Vec<String> = headers.get_all(name).iter().map(normalize).collect();
-    values.join(",")
 }
 
 /// Rewrites a SigV4 `Authorization` header into the exact field order and punctuation that s3s
@@ -488,7 +425,7 @@ fn check_credential_scope(
     }
     match credential_scope.split('/').nth(1) {
         Some(region)
-            if region == rules.region || is_region_discovery && region == DEFAULT_REGION =>
+            if rules.accepts_region(region) || is_region_discovery && region == DEFAULT_REGION =>
         {
             Ok(())
         }
@@ -536,7 +473,10 @@ fn check_required_headers_signed(
 }
 
 /// Returns a field of a SigV4 `Authorization` header.
-fn authorization_field<'a>(authorization_header: &'a str, name: &str) -> Option<&'a str> {
+pub(super) fn authorization_field<'a>(
+    authorization_header: &'a str,
+    name: &str,
+) -> Option<&'a str> {
     let fields = authorization_header.strip_prefix("AWS4-HMAC-SHA256")?;
     let field = fields
         .split([',', ' ', '\t'])

@@ -8,6 +8,7 @@ use hyper::http::request::Parts;
 pub(super) fn request_rules(sigv2: SigV2) -> RequestRules {
     RequestRules {
         region: "us-east-1".into(),
+        accepts_any_region: false,
         sigv2,
         domain: Some("s3.example:9000".into()),
     }

@@ -3,7 +3,8 @@
 use super::xml::echo_if_valid_xml;
 use crate::errors::BUCKET_REGION_HEADER;
 use crate::query::{Query, percent_decode};
-use crate::request::{host, signature};
+use crate::request::path_prefix::{FORWARDED_PREFIX_HEADER, PathPrefix, client_path};
+use crate::request::{canonical, host};
 use hyper::header::{CONTENT_LENGTH, CONTENT_RANGE};
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, Uri};
@@ -11,19 +12,6 @@ use quick_xml::escape::minimal_escape;
 use s3s::{Body, HttpResponse};
 
 const ERROR_END_TAG: &str = "</Error>";
-/// Messages for the errors that s3s returns without a message, because clients would otherwise show
-/// "Unknown".
-const DEFAULT_MESSAGES: [(&str, &str); 2] = [
-    (
-        "SignatureDoesNotMatch",
-        "The request signature does not match. Check your secret key, and that no proxy modifies \
-         the request.",
-    ),
-    (
-        "MalformedXML",
-        "The XML is not valid for this request: an element is missing, duplicated or unknown.",
-    ),
-];
 
 /// The request details that an error response echoes.
 pub struct RequestErrorContext<'a> {
@@ -31,6 +19,7 @@ pub struct RequestErrorContext<'a> {
     method: Method,
     uri: Uri,
     headers: HeaderMap,
+    path_prefix: Option<PathPrefix>,
     virtual_host_domain: Option<&'a str>,
 }
 
@@ -43,13 +32,39 @@ impl<'a> RequestErrorContext<'a> {
             method: parts.method.clone(),
             uri: parts.uri.clone(),
             headers: parts.headers.clone(),
+            path_prefix: parts.extensions.get().cloned(),
             virtual_host_domain,
+        }
+    }
+
+    /// Returns the message for an error that s3s returns without one, because clients would
+    /// otherwise show "Unknown".
+    fn default_message(&self, code: &str) -> Option<&'static str> {
+        let was_prefix_ignored =
+            self.path_prefix.is_none() && self.headers.contains_key(FORWARDED_PREFIX_HEADER);
+        match code {
+            "SignatureDoesNotMatch" if was_prefix_ignored => Some(
+                "The request signature does not match, and X-Forwarded-Prefix was ignored. To serve \
+                 the store under a sub-path, set `trusted` and `path_prefix` in the [proxies] section \
+                 of the gateway's configuration.",
+            ),
+            "SignatureDoesNotMatch" => Some(
+                "The request signature does not match. Check your secret key, and that no proxy \
+                 modifies the request.",
+            ),
+            "MalformedXML" => Some(
+                "The XML is not valid for this request: an element is missing, duplicated or unknown.",
+            ),
+            _ => None,
         }
     }
 
     fn error_fields(&self, code: &str) -> Vec<(&'static str, Option<String>)> {
         let (canonical_request, string_to_sign) = (code == "SignatureDoesNotMatch")
-            .then(|| signature::describe_signed_request(&self.method, &self.uri, &self.headers))
+            .then(|| {
+                let path = client_path(self.path_prefix.as_ref(), self.uri.path());
+                canonical::describe_signed_request(&self.method, &self.uri, &path, &self.headers)
+            })
             .flatten()
             .unzip();
         // For a copy request, a NoSuch* error may refer to the source object, whereas the path
@@ -101,9 +116,9 @@ pub fn add_error_details(response: &mut HttpResponse, error_context: &RequestErr
             .get(name)
             .and_then(|value| value.to_str().ok())
     };
-    let default_message = DEFAULT_MESSAGES
-        .iter()
-        .find(|(error_code, _)| *error_code == code && !body_without_end_tag.contains("<Message>"));
+    let default_message = error_context
+        .default_message(code)
+        .filter(|_| !body_without_end_tag.contains("<Message>"));
     // Clients use `Region` to sign the request again for the right region.
     //
     // The AWS Common Runtime (CRT) client needs `ActualObjectSize`. It starts every read with a
@@ -112,7 +127,7 @@ pub fn add_error_details(response: &mut HttpResponse, error_context: &RequestErr
     let object_size =
         response_header(CONTENT_RANGE.as_str()).and_then(|range| range.strip_prefix("bytes */"));
     let extra_fields = [
-        ("Message", default_message.map(|(_, text)| *text)),
+        ("Message", default_message),
         ("Region", response_header(BUCKET_REGION_HEADER)),
         ("ActualObjectSize", object_size),
     ];

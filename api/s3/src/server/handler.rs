@@ -3,7 +3,7 @@
 
 use super::library::{self, VerifyOnlyRoute, service_builder};
 use super::proxies::TrustedProxies;
-use super::readiness::{HEALTH_PATH, READY_PATH, not_ready_response, ok_response};
+use super::readiness::Probe;
 use super::request_log::{Peer, RequestLogs};
 use super::tracker::{RequestTracker, Telemetry};
 use crate::HttpConfig;
@@ -15,12 +15,13 @@ use crate::body::payload::RawBody;
 use crate::body::progress::BodyProgress;
 use crate::cors::CorsHandler;
 use crate::errors::{self, Rejection, to_s3_error};
+use crate::query::Query;
 use crate::request::credentials::SecretKeyProvider;
 use crate::request::guard::{self, AdmittedRequest, XML_TAGS_MAX};
 use crate::request::host::{self, DomainError, MisaddressedRequestHandler};
 use crate::request::normalize::{self, NormalizingRoute, document};
 use crate::request::signature::{self, AuthorizationV4, RequestRules, SignatureKind};
-use crate::request::{form, form_signature, session};
+use crate::request::{form, form_signature, resign, session};
 use crate::response::headers::TRANSPORT_HEADER;
 use crate::response::{self, RequestErrorContext, early};
 use crate::routes::{AdminApiRoutes, ConsoleRoutes, RouteProvider};
@@ -107,6 +108,7 @@ impl RequestHandler {
         let limits = library::s3s_limits();
         let request_rules = RequestRules {
             region: config.region.clone(),
+            accepts_any_region: config.accepts_any_region,
             sigv2: config.sigv2,
             domain: config
                 .domain
@@ -222,19 +224,8 @@ impl RequestHandler {
         peer: &Peer,
         progress: BodyProgress,
     ) -> Result<(HttpResponse, Option<RequestTracker>), HttpError> {
-        if is_health_check(&request, &self.request_rules) {
-            let readiness = match request.uri().path() {
-                READY_PATH if !self.logs.audit_log.accepts_requests() => {
-                    Err(NotReady::AuditLogUnavailable)
-                }
-                READY_PATH => self.backend.check_ready().await,
-                _ => Ok(()),
-            };
-            let response = match readiness {
-                Ok(()) => ok_response(),
-                Err(reason) => not_ready_response(&reason.to_string()),
-            };
-            return Ok((response, None));
+        if let Some(probe) = Probe::from_request(&request, &self.request_rules) {
+            return Ok((probe.response(self.run_probe(probe).await), None));
         }
         let started_at = Instant::now();
         let request_id = self.next_request_id();
@@ -272,6 +263,14 @@ impl RequestHandler {
             started_at,
         );
         parts.extensions.insert(request_context);
+        if let Some(path_prefix) = self.trusted_proxies.resolve_path_prefix(
+            peer.address.ip(),
+            &parts.headers,
+            &self.request_rules,
+            config_and_domain.0,
+        ) {
+            parts.extensions.insert(path_prefix);
+        }
         let method = parts.method.clone();
         signature::restore_dropped_headers(&mut parts);
         let error_context =
@@ -365,6 +364,28 @@ impl RequestHandler {
         Ok((response, Some(tracker)))
     }
 
+    /// Returns why a health check fails.
+    async fn run_probe(&self, probe: Probe) -> Result<(), String> {
+        let cluster_probe = match probe {
+            Probe::Liveness => return Ok(()),
+            Probe::Readiness => None,
+            Probe::Cluster(cluster_probe) => Some(cluster_probe),
+        };
+        if !self.logs.audit_log.accepts_requests() {
+            return Err(NotReady::AuditLogUnavailable.to_string());
+        }
+        let is_read_probe = cluster_probe.is_some_and(|probe| !probe.needs_writes);
+        match self.backend.check_ready().await {
+            Ok(()) => {}
+            Err(NotReady::TooFewNodesForWrites { .. }) if is_read_probe => {}
+            Err(reason) => return Err(reason.to_string()),
+        }
+        match cluster_probe {
+            Some(cluster_probe) => self.admin_api_routes.probe_cluster(cluster_probe).await,
+            None => Ok(()),
+        }
+    }
+
     /// Routes the request to the IAM, STS or admin API, to CORS preflight, or to S3.
     async fn dispatch(
         &self,
@@ -423,6 +444,9 @@ impl RequestHandler {
             SignatureKind::HeaderV2 | SignatureKind::PresignedV2
         ) {
             Box::pin(self.restore_signed_slash(parts)).await;
+        }
+        if resign::may_need_resigning(parts, &admitted_request.signature) {
+            Box::pin(resign::resign_if_valid(parts, &self.secret_key_provider)).await?;
         }
         let service = match admitted_request.signature {
             _ if misaddressed_rules.is_some() => &self.misaddressed_handler.rejecting_service,
@@ -587,15 +611,6 @@ impl RequestHandler {
     }
 }
 
-/// Whether the request is a health or readiness check. A signed request to a virtual-hosted bucket
-/// does not count as one, because its path is an object key.
-fn is_health_check(request: &Request<Incoming>, rules: &RequestRules) -> bool {
-    matches!(request.uri().path(), HEALTH_PATH | READY_PATH)
-        && matches!(*request.method(), Method::GET | Method::HEAD)
-        && !(host::is_virtual_hosted(request.headers(), rules)
-            && signature::is_signed(request.headers(), request.uri()))
-}
-
 /// Wraps the body so that s3s reads it subject to the size limits and digest checks.
 fn wrap_body_with_checks(
     parts: &Parts,
@@ -608,6 +623,13 @@ fn wrap_body_with_checks(
     }
     let expected_digests =
         ExpectedDigests::from_non_object_headers(&parts.headers, parts.uri.query())?;
+    // s3s verifies the claimed key before it reads the body.
+    let access_key = Query::parse(parts.uri.query())
+        .and_then(|query| signature::claimed_access_key(parts, &query));
+    let limits = BodyLimits {
+        budget: limits.budget.for_user(access_key.unwrap_or_default()),
+        ..limits
+    };
     let (body, body_state) = buffered::buffer_and_verify_body(
         body,
         limits,

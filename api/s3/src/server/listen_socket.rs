@@ -4,7 +4,7 @@
 //! Until the gateway is ready, the liveness check succeeds, and all other requests get a 503 that
 //! says why the gateway is not ready.
 
-use super::readiness::{HEALTH_PATH, not_ready_response, ok_response};
+use super::readiness::{Probe, not_ready_response, ok_response};
 use super::tls::{ReloadingTlsAcceptor, TlsError, handshake_if_tls};
 use crate::HttpConfig;
 use crate::request::host::DomainError;
@@ -128,8 +128,8 @@ async fn respond_not_ready(
         return;
     };
     let service = service_fn(async |request: Request<Incoming>| {
-        Ok::<_, Infallible>(match request.uri().path() {
-            HEALTH_PATH => ok_response(),
+        Ok::<_, Infallible>(match Probe::from_uri(request.uri()) {
+            Some(Probe::Liveness) => ok_response(),
             _ => not_ready_response(reason),
         })
     });

@@ -1,9 +1,14 @@
-//! Determines a client's address, and whether it used TLS, when its request comes through a trusted
-//! proxy such as a load balancer. `X-Forwarded-*` headers from any other peer are ignored.
+//! Determines a client's address and path, and whether it used TLS, when its request comes through a
+//! trusted proxy such as a load balancer. `X-Forwarded-*` headers from any other peer are ignored.
 
+use crate::request::host;
+use crate::request::path_prefix::{FORWARDED_PREFIX_HEADER, PathPrefix};
+use crate::request::signature::RequestRules;
 use hyper::HeaderMap;
 use std::net::{IpAddr, SocketAddr};
 use tenfour_access::Network;
+use tenfour_metadata_client::api::Config;
+use tenfour_types::BucketName;
 use thiserror::Error;
 
 /// Each proxy appends the address of its own client to this header.
@@ -16,12 +21,18 @@ const FORWARDED_PROTO_HEADER: &str = "x-forwarded-proto";
 pub struct TrustedProxies {
     trusted_networks: Vec<Network>,
     terminates_tls: bool,
+    path_prefix: Option<PathPrefix>,
 }
 
 /// An entry in the list of trusted proxies is neither an IP address nor a network.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 #[error("the trusted proxy {0:?} is neither an IP address nor a network such as 10.0.0.0/24")]
 pub struct InvalidProxyError(String);
+
+/// The configured path prefix is not an absolute path.
+#[derive(Clone, PartialEq, Eq, Debug, Error)]
+#[error("the path prefix {0:?} is not a URL path such as /storage")]
+pub struct InvalidPathPrefixError(String);
 
 /// The original client of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -49,7 +60,38 @@ impl TrustedProxies {
                 .map(parse_network)
                 .collect::<Result<_, _>>()?,
             terminates_tls,
+            path_prefix: None,
         })
+    }
+
+    /// Honours only this value of `X-Forwarded-Prefix`, whatever buckets exist.
+    pub fn with_path_prefix(self, text: &str) -> Result<Self, InvalidPathPrefixError> {
+        let prefix =
+            PathPrefix::parse(text).ok_or_else(|| InvalidPathPrefixError(text.to_owned()))?;
+        Ok(Self {
+            path_prefix: Some(prefix),
+            ..self
+        })
+    }
+
+    /// Returns the prefix that a trusted proxy has removed from the request's path.
+    pub(super) fn resolve_path_prefix(
+        &self,
+        peer_ip: IpAddr,
+        headers: &HeaderMap,
+        rules: &RequestRules,
+        config: &Config,
+    ) -> Option<PathPrefix> {
+        if !self.is_trusted(peer_ip) {
+            return None;
+        }
+        // The last value is the proxy's. The client could have forged those before it.
+        let text = header_values_reversed(headers, FORWARDED_PREFIX_HEADER).next()?;
+        PathPrefix::parse(text)?.accept(
+            self.path_prefix.as_ref(),
+            host::is_virtual_hosted(headers, rules),
+            |name| BucketName::new(name).is_ok_and(|name| config.buckets.contains_key(&name)),
+        )
     }
 
     fn is_trusted(&self, address: IpAddr) -> bool {

@@ -11,6 +11,7 @@ use crate::request::auth::parse_bucket_name;
 use crate::request::headers::{reject_unsupported, requested_acl};
 use crate::request::host::check_bucket_name_against_host;
 use crate::request::normalize::document::BucketTags;
+use crate::request::path_prefix::PathPrefix;
 use hyper::HeaderMap;
 use s3s::dto::{
     Bucket, BucketLocationConstraint, CreateBucketInput, CreateBucketOutput, DeleteBucketInput,
@@ -153,6 +154,9 @@ impl Operations {
             &request.headers,
             self.virtual_host_domain.as_deref(),
         )?;
+        if let Some(path_prefix) = request.extensions.get::<PathPrefix>() {
+            path_prefix.check_bucket_name(bucket_name.as_str())?;
+        }
         let location = Some(format!("/{bucket_name}"));
         let mut settings = initial_settings(&request)?;
         let is_object_lock_off = settings.object_lock.is_none();
@@ -220,7 +224,7 @@ impl Operations {
     }
 
     fn check_location_constraint(&self, location_constraint: &str) -> Result<(), Rejection> {
-        if location_constraint == &*self.region {
+        if self.accepts_any_region || location_constraint == &*self.region {
             return Ok(());
         }
         let message = format!(

@@ -5,6 +5,7 @@ use crate::body::expected::ExpectedDigests;
 use crate::body::payload::{BodySource, RawBody};
 use crate::errors::{self, Rejection};
 use crate::request::auth::parse_bucket_name;
+use crate::request::path_prefix::client_path;
 use crate::request::signature::RequestRules;
 use hyper::HeaderMap;
 use hyper::body::Incoming;
@@ -15,7 +16,7 @@ use std::sync::Arc;
 use tenfour_api_rdma::token::TokenService;
 use tenfour_metadata_client::api::Bucket;
 use tenfour_ops::Backend;
-use tenfour_ops::copy::CopyLimiter;
+use tenfour_ops::copy::Copier;
 use tenfour_ops::lifecycle::LifecycleRulesCache;
 use tenfour_ops::rejection::slow_down;
 use tenfour_ops::requester::{AccessRequest, RequestContext, Requester};
@@ -30,13 +31,14 @@ pub(super) const DEFAULT_CHECKSUM_KIND: ChecksumKind = ChecksumKind::Crc64Nvme;
 /// a public bucket lets anyone start them.
 const ANONYMOUS_UPLOADS_MAX: usize = 32;
 
-/// The S3 operation handlers. Clones share the limits on concurrent copies and anonymous uploads.
+/// The S3 operation handlers. Clones share the memory for copies and the limit on anonymous uploads.
 #[derive(Clone)]
 pub struct Operations {
     pub(super) backend: Arc<dyn Backend>,
     pub(super) region: Arc<str>,
+    pub(super) accepts_any_region: bool,
     pub(super) virtual_host_domain: Option<Arc<str>>,
-    pub(super) copy_limiter: Arc<CopyLimiter>,
+    pub(super) copier: Copier,
     pub(super) rdma_token_service: Arc<TokenService>,
     pub(super) lifecycle_cache: Arc<LifecycleRulesCache>,
     anonymous_upload_permits: Arc<Semaphore>,
@@ -48,15 +50,16 @@ impl Operations {
         rules: &RequestRules,
         rdma_token_service: Arc<TokenService>,
     ) -> Self {
-        let copy_limiter = Arc::new(CopyLimiter::new(backend.free_memory_bytes()));
+        let copier = Copier::new(backend.free_memory_bytes());
         let region = rules.region.as_str().into();
         let virtual_host_domain = rules.domain.as_deref().map(Arc::from);
         let anonymous_upload_permits = Arc::new(Semaphore::new(ANONYMOUS_UPLOADS_MAX));
         Self {
             backend,
             region,
+            accepts_any_region: rules.accepts_any_region,
             virtual_host_domain,
-            copy_limiter,
+            copier,
             rdma_token_service,
             lifecycle_cache: Arc::default(),
             anonymous_upload_permits,
@@ -105,7 +108,7 @@ pub(super) fn request_url<T>(request: &S3Request<T>) -> String {
     format!(
         "{scheme}://{}{}",
         header(request, "host").unwrap_or_default(),
-        request.uri.path()
+        client_path(request.extensions.get(), request.uri.path())
     )
 }
 

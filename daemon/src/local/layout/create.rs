@@ -62,6 +62,7 @@ pub(super) fn create_cluster(
             .region
             .clone()
             .unwrap_or_else(|| "us-east-1".to_owned()),
+        any_region: options.region.is_none(),
         nodes: node_count,
         removed: Vec::new(),
         metadata: find_free_addresses(&replica_ips, &[])?,

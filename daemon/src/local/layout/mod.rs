@@ -73,6 +73,8 @@ pub struct LocalClusterOptions {
     pub gateway_count: u16,
     /// Region of a new cluster.
     pub region: Option<String>,
+    /// Whether to accept any region although the cluster's plan does not.
+    pub any_region: bool,
     /// Base domain for virtual-hosted-style requests.
     pub domain: Option<String>,
     /// Shard transport, node addresses and timeout scale.
@@ -123,6 +125,7 @@ impl LocalClusterOptions {
             node_count: None,
             gateway_count: 1,
             region: None,
+            any_region: false,
             domain: None,
             fabric: fabric.clone(),
             etag_algorithm: "md5".to_owned(),
@@ -517,6 +520,7 @@ impl ClusterLayout {
             direct_read_window: None,
             connections_max: defaults::connections(),
             region: self.plan.region.clone(),
+            any_region: self.plan.any_region || self.options.any_region,
             domain: self.options.domain.clone(),
             fabric: self.options.fabric.fabric.to_string(),
             etag: self.options.etag_algorithm.clone(),

@@ -193,6 +193,7 @@ mod tests {
             format: 1,
             cluster: format!("{cluster_id:032x}"),
             region: "here".to_owned(),
+            any_region: false,
             nodes: 3,
             removed: Vec::new(),
             metadata: Vec::new(),

@@ -51,6 +51,14 @@ app.kubernetes.io/component: {{ index . 1 }}
 {{- end }}
 {{- end }}
 
+{{/* Not empty if this chart creates the cluster's keys, or has marked them when it did. Clusters from older charts keep requiring their region. */}}
+{{- define "tenfour.acceptsAnyRegion" -}}
+{{- if not .Values.secret.existing -}}
+{{- $secret := lookup "v1" "Secret" .Release.Namespace (include "tenfour.name" .) -}}
+{{- if or (not $secret) (dig "metadata" "annotations" "tenfour/any-region" "" $secret) }}true{{ end -}}
+{{- end -}}
+{{- end }}
+
 {{/* What a pod runs by, and where. */}}
 {{- define "tenfour.pod" -}}
 {{- $values := index . 2 -}}

@@ -27,6 +27,9 @@ data:
     [gateway]
     {{- $gateway := dict "listen" "[::]:9000" "master_key_file" "/etc/tenfour/master.key" }}
     {{- $_ := set $gateway "domain" (.Values.gateway.domain | default (printf "%s.%s.svc.%s" $name .Release.Namespace .Values.clusterDomain)) }}
+    {{- if and (include "tenfour.acceptsAnyRegion" .) (not (hasKey .Values.gateway.options "region")) }}
+    {{- $_ := set $gateway "any_region" true }}
+    {{- end }}
     {{- if .Values.gateway.tls.secret }}
     {{- $_ := set $gateway "tls" (dict "certificate" "/run/tls/tls.crt" "key" "/run/tls/tls.key") }}
     {{- end }}

@@ -14,6 +14,9 @@ metadata:
   labels: {{- include "tenfour.labels" (list . "cluster") | nindent 4 }}
   annotations:
     helm.sh/resource-policy: keep
+    {{- if include "tenfour.acceptsAnyRegion" . }}
+    tenfour/any-region: "true"
+    {{- end }}
 type: Opaque
 immutable: true
 data:
