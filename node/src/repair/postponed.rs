@@ -5,7 +5,7 @@
 //! only to find that no tenth is available. It may also reread all shards of a slot.
 //!
 //! All postponed shards are retried when the cluster map changes or a full local disk has space
-//! again. Otherwise they are retried with exponential backoff.
+//! again. Otherwise they are retried with a backoff that doubles while their number does not fall.
 //!
 //! The backoff applies only to the shards that failed. A shard is still repaired without delay if
 //! it is newly damaged, or was newly written to a disk other than its assigned one.
@@ -109,7 +109,9 @@ impl PostponedShards {
             *state = BackoffState::default();
             return;
         }
-        let previous_backoff = if conditions.map_epoch == state.conditions.map_epoch {
+        let is_same_failure = conditions.map_epoch == state.conditions.map_epoch
+            && failed_shards.shard_count >= state.failed_shards.shard_count;
+        let previous_backoff = if is_same_failure {
             state.backoff
         } else {
             Duration::ZERO
@@ -127,6 +129,24 @@ impl PostponedShards {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn progress_resets_the_backoff() {
+        let postponed_shards = PostponedShards::default();
+        let conditions = RetryConditions::default();
+        let now = Instant::now();
+        let is_retried_soon_after = |shard_count| {
+            let failed_shards = FailedShards {
+                shard_count,
+                ..FailedShards::default()
+            };
+            postponed_shards.record_round_failures(conditions.clone(), failed_shards, now);
+            let soon = now + BACKOFF_MIN_AND_MAX.0.scaled();
+            let skipped_shards = postponed_shards.shards_to_skip(&conditions, soon);
+            skipped_shards.shard_count == 0
+        };
+        assert_eq!([9, 9, 8].map(is_retried_soon_after), [true, false, true]);
+    }
 
     #[test]
     fn repeated_failures_back_off_until_conditions_change() {

@@ -41,7 +41,7 @@ const STRIPES_PER_SCAN_MAX: usize = 1024;
 const FREE_SPACE_DIVISOR: u64 = 16;
 const FREE_SHARDS_MIN: u64 = 4;
 
-pub(super) fn is_healthy_with_space(status: &DiskStatus) -> bool {
+fn is_healthy_with_space(status: &DiskStatus) -> bool {
     let free_bytes = status.capacity_bytes.saturating_sub(status.used_bytes);
     status.healthy
         && free_bytes

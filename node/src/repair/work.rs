@@ -2,9 +2,14 @@
 //! over this node's shards.
 //!
 //! Stripes are repaired in order of their *urgency rank*. The lower the rank, the fewer further
-//! node losses the stripe can survive.
+//! node losses the stripe can survive. If space is short, that order holds within each batch of
+//! slots (see [`backlog`]).
 //!
 //! Once a shard is back on its home disk, its override is cleared.
+
+mod backlog;
+
+pub(super) use backlog::Backlog;
 
 use super::assignment::{RepairAssignment, ShardToRepair};
 use super::concurrency::ConcurrencyLimit;
@@ -14,6 +19,7 @@ use super::rebuild::{RepairContext, RepairJob, RepairJobResult};
 use super::sources::ShardSources;
 use super::{RepairWorker, RoundError};
 use crate::stripe_table::fetch_stripe_row;
+use backlog::SlotKey;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
@@ -92,29 +98,65 @@ impl<'a> RoundScheduler<'a> {
         &self.context
     }
 
+    pub(super) async fn repair_backlog(
+        &mut self,
+        assignment: &RepairAssignment<'_>,
+        mut backlog: Backlog,
+    ) -> Result<(), RoundError> {
+        let disks = &self.worker.disks;
+        let free_bytes_of = |disk_id| {
+            let status = disks.get(&disk_id).map(|store| store.status());
+            status.map_or(0, |status| {
+                status.capacity_bytes.saturating_sub(status.used_bytes)
+            })
+        };
+        // Slots are skipped rather than selected, because the backlog lacks those whose first shard
+        // to repair was committed after it was measured.
+        let mut skipped_slots: HashSet<SlotKey> = backlog.waiting_slots().collect();
+        loop {
+            let batch = backlog.take_batch(free_bytes_of);
+            for slot in &batch {
+                skipped_slots.remove(slot);
+            }
+            self.repair_in_urgency_order(assignment, backlog.urgency_ranks(), &skipped_slots)
+                .await?;
+            if self.must_restart || backlog.waiting_slots().next().is_none() {
+                return Ok(());
+            }
+            skipped_slots.extend(batch);
+        }
+    }
+
     /// Repairs stripes in order of urgency, by scanning the stripe table once per urgency rank. The
     /// last scan repairs all remaining stripes, whatever their rank, since a stripe's rank may have
     /// changed meanwhile.
-    pub(super) async fn repair_in_urgency_order(
+    async fn repair_in_urgency_order(
         &mut self,
         assignment: &RepairAssignment<'_>,
         urgency_ranks: &BTreeSet<usize>,
+        skipped_slots: &HashSet<SlotKey>,
     ) -> Result<(), RoundError> {
         let mut handled_stripe_ids = HashSet::new();
         for rank in urgency_ranks
             .iter()
             .take(urgency_ranks.len().saturating_sub(1))
         {
-            self.scan_and_repair(assignment, Some(*rank), &mut handled_stripe_ids)
-                .await?;
+            self.scan_and_repair(
+                assignment,
+                skipped_slots,
+                Some(*rank),
+                &mut handled_stripe_ids,
+            )
+            .await?;
         }
-        self.scan_and_repair(assignment, None, &mut handled_stripe_ids)
+        self.scan_and_repair(assignment, skipped_slots, None, &mut handled_stripe_ids)
             .await
     }
 
     async fn scan_and_repair(
         &mut self,
         assignment: &RepairAssignment<'_>,
+        skipped_slots: &HashSet<SlotKey>,
         only_rank: Option<usize>,
         handled_stripe_ids: &mut HashSet<StripeId>,
     ) -> Result<(), RoundError> {
@@ -124,7 +166,8 @@ impl<'a> RoundScheduler<'a> {
         {
             self.refresh_rebalance_rate().await;
             for row in page {
-                let shards_to_repair = assignment.shards_to_repair(&row);
+                let mut shards_to_repair = assignment.shards_to_repair(&row);
+                shards_to_repair.retain(|shard| !skipped_slots.contains(&(row.group, shard.index)));
                 let is_selected = only_rank
                     .is_none_or(|rank| assignment.urgency_rank(&row) == rank)
                     && !handled_stripe_ids.contains(&row.id);
