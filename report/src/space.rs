@@ -4,6 +4,10 @@
 //! because each stripe needs space on many nodes. Once most disks are full, the space left on a few
 //! large disks cannot hold new stripes.
 
+mod shortfall;
+
+pub use shortfall::RepairShortfall;
+
 use crate::units::ByteSize;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -181,6 +185,7 @@ pub fn as_json(status: &ClusterStatus) -> Value {
     json!({
         "used_bytes": usage.used_bytes, "capacity_bytes": usage.capacity_bytes,
         "object_bytes_left": free_capacity.total_bytes, "object_bytes_left_at_full_width": free_capacity.full_tolerance_bytes_left,
+        "bytes_missing_for_repair": RepairShortfall::of(status).map_or(0, |shortfall| shortfall.missing_bytes),
         "fullest": usage.fullest_disk.map(|(node, disk)| json!({
             "node": node.0, "target": disk.disk.0, "used_percent": fill_ratio(disk) * 100.0,
         })),
