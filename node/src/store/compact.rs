@@ -1,7 +1,8 @@
 //! The compactor thread: empties segments with little live data, so that they can be reused.
 //!
 //! The `space` module selects the segments to empty (*victims*). It selects them only if fewer
-//! segments will be in use afterwards, so compaction terminates.
+//! segments will be in use afterwards, so compaction terminates. If there are none and the disk is
+//! full, `scavenge` reclaims smaller amounts of garbage.
 //!
 //! The compactor reads and verifies a victim's live records. The appender thread then appends them
 //! to the log again (see `moves`). A victim's tombstone is appended again only if the record that
@@ -17,6 +18,7 @@
 //!   tombstones are then obsolete, because the records that they delete have been overwritten.
 
 mod backfill;
+mod scavenge;
 
 use super::appender::{AppendJob, MoveBatch, RecordToMove};
 use super::index::IndexRow;
@@ -46,6 +48,9 @@ pub(super) struct Compactor<D: Disk, M> {
     /// Compaction attempts that did not empty their segment, keyed by the segment's
     /// `generation_id`.
     incomplete_attempts: HashMap<u64, IncompleteAttempt>,
+    /// The dead bytes that each segment had when it was last examined for scavenging, keyed by its
+    /// `generation_id`.
+    scavenged_dead_bytes: HashMap<u64, u64>,
     /// Tombstones for the old copies of moved records, which could not be written because of an
     /// error. Without these tombstones, deleting a new copy and then rebuilding the index would
     /// resurrect the old copy.
@@ -72,6 +77,8 @@ struct IncompleteAttempt {
 struct LiveContents {
     record_locations: Vec<(ShardKey, IndexRow)>,
     tombstones: Vec<Tombstone>,
+    /// The size of all records in the segment, live or not.
+    written_bytes: usize,
 }
 
 /// Returns a key that uniquely identifies the record that a tombstone deletes.
@@ -89,19 +96,23 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             shared,
             append_queue,
             incomplete_attempts: HashMap::new(),
+            scavenged_dead_bytes: HashMap::new(),
             pending_tombstones: Vec::new(),
             checkpoint_wait_started_at: None,
         })
     }
 
     pub(super) fn run(mut self) {
-        while self.wait_for_next_poll() {
+        let mut is_scavenging = false;
+        while self.wait_for_next_poll(is_scavenging) {
             if self.shared.index.is_incomplete() {
+                is_scavenging = false;
                 self.backfill_index();
                 continue;
             }
             self.request_overdue_checkpoint();
             let victims = self.select_victims();
+            is_scavenging = victims.is_empty() && self.scavenge_one_segment();
             for victim_header in victims {
                 if let Err(error) = self.compact_segment(&victim_header) {
                     tracing::debug!(
@@ -139,9 +150,9 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
 
     /// Waits until it is time to look for work again. Returns false if the disk is stopping, or is
     /// poisoned (out of service after a fatal error).
-    fn wait_for_next_poll(&self) -> bool {
+    fn wait_for_next_poll(&self, has_work: bool) -> bool {
         let mut state = self.shared.space.lock();
-        if !state.is_stopping && state.gap.is_none() {
+        if !has_work && !state.is_stopping && state.gap.is_none() {
             self.shared
                 .space
                 .compactor_wakeup
@@ -171,6 +182,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         let LiveContents {
             record_locations,
             mut tombstones,
+            ..
         } = self.find_live_contents(header)?;
         let usable_bytes = self.shared.space.segment_bytes - FIRST_RECORD_OFFSET;
         // If the needed tombstones alone would fill more than half a segment, skip compaction until
@@ -226,30 +238,33 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         while live_record_locations.peek().is_some() {
             let mut move_batch = MoveBatch::default();
             let mut batch_bytes = 0;
+            // A batch is not split, so a larger one would leave the rest of the segment unused.
+            let space = &self.shared.space;
+            let batch_bytes_max = space
+                .move_batch_bytes()
+                .min(space.active_segment_free_bytes());
             while let Some((key, row)) = live_record_locations.next_if(|(_, row)| {
                 let next_record_bytes = record_bytes(row.payload_bytes as usize) as u32;
-                batch_bytes == 0
-                    || batch_bytes + next_record_bytes <= self.shared.space.move_batch_bytes()
+                batch_bytes == 0 || batch_bytes + next_record_bytes <= batch_bytes_max
             }) {
                 batch_bytes += record_bytes(row.payload_bytes as usize) as u32;
                 move_batch
                     .records
                     .extend(self.read_or_mark_damaged(header, key, row));
             }
-            if tombstones.len() >= TOMBSTONES_PER_RECORD_MAX {
-                move_batch.tombstones.clone_from(tombstones);
-            }
-            let batch_has_tombstones = !move_batch.tombstones.is_empty();
+            // Write only full tombstone records, until the last one.
+            let tombstone_count = tombstones.len() - tombstones.len() % TOMBSTONES_PER_RECORD_MAX;
+            move_batch
+                .tombstones
+                .extend_from_slice(&tombstones[..tombstone_count]);
             let old_copy_tombstones = self.submit_moves(move_batch)?;
-            if batch_has_tombstones {
-                tombstones.clear();
-            }
+            tombstones.drain(..tombstone_count);
             tombstones.extend(old_copy_tombstones);
             self.sleep_for_rate_limit(u64::from(batch_bytes));
         }
         self.submit_moves(MoveBatch {
-            records: Vec::new(),
             tombstones: tombstones.clone(),
+            ..MoveBatch::default()
         })?;
         tombstones.clear();
         Ok(())
@@ -289,6 +304,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             false,
         );
         while let Some(record) = scanner.next_record() {
+            live_contents.written_bytes += record.record_bytes as usize;
             match record.content {
                 RecordContent::Shard(shard_header) => {
                     let key = ShardKey::from(&shard_header);
@@ -350,7 +366,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
     }
 
     fn submit_moves(&self, move_batch: MoveBatch) -> Result<Vec<Tombstone>, ShardError> {
-        if move_batch.records.is_empty() && move_batch.tombstones.is_empty() {
+        if move_batch.is_empty() {
             return Ok(Vec::new());
         }
         let (sender, receiver) = sync_channel(1);

@@ -19,7 +19,7 @@ use tenfour_types::limits::{PARITY_SHARDS, TOTAL_SHARDS};
 use tenfour_types::{DiskId, PlacementGroupId, ShardIndex};
 
 /// A blocked disk gives away at least this fraction of its slots. Their shards are spread over all
-/// its segments, and compaction frees none that has less garbage.
+/// its segments, and compacting those is expensive if they have less garbage.
 const RELIEF_DIVISOR: usize = 16;
 /// A slot with this many sources is not redirected again, since readers may have to try them all.
 const SOURCES_MAX: usize = 8;

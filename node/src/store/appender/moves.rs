@@ -25,11 +25,19 @@ pub(in crate::store) struct RecordToMove {
 /// Records and tombstones to append to the log again. The records are written first.
 #[derive(Default)]
 pub(in crate::store) struct MoveBatch {
+    /// A segment that must stop being the active one, so that records can be moved out of it.
+    pub(in crate::store) segment_to_seal: Option<u32>,
     /// The records' total size must fit in one segment.
     pub(in crate::store) records: Vec<RecordToMove>,
     /// Two kinds of tombstones: new ones for the old copies of records that earlier batches moved,
     /// and existing ones in the old segment that are still needed.
     pub(in crate::store) tombstones: Vec<Tombstone>,
+}
+
+impl MoveBatch {
+    pub(in crate::store) fn is_empty(&self) -> bool {
+        self.segment_to_seal.is_none() && self.records.is_empty() && self.tombstones.is_empty()
+    }
 }
 
 /// Sends the result of a move back to the compactor. A successful result holds the tombstones for
@@ -45,6 +53,11 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         // copy's tombstone was applied, and would then resurrect the copy.
         if self.shared.index.is_incomplete() {
             return Err(ShardError::Overloaded);
+        }
+        if let Some(segment_number) = move_batch.segment_to_seal
+            && !self.shared.space.seal_segment(segment_number)
+        {
+            return Err(ShardError::DiskFull);
         }
         let old_copy_tombstones = self.move_records(move_batch.records)?;
         for tombstones in move_batch

@@ -12,10 +12,12 @@
 //! zeroed and flushed in advance, so that `fdatasync` has no file metadata to persist.
 
 mod gap;
+mod scavenge;
 mod spare;
 mod state;
 mod victims;
 
+pub(super) use scavenge::ScavengeCandidate;
 pub(super) use state::{Segment, SpaceState, WriteHead};
 
 use crate::config::COMPACTION_BYTES_PER_SECOND_DEFAULT;

@@ -17,8 +17,6 @@ const SMALL_DISK_SPARE_DIVISOR: u64 = 8;
 /// can hold the tombstones for a tenth of the disk's shards, even if all shards have the minimum
 /// size.
 const LARGE_DISK_SPARE_DIVISOR: u64 = 512;
-/// A disk with fewer segments has no reserve.
-const SEGMENTS_FOR_RESERVE_MIN: u64 = 32;
 /// The reserve is four segments, plus one for every `LARGE_DISK_RESERVE_DIVISOR`, but at most one
 /// for every `SMALL_DISK_RESERVE_DIVISOR`. It bounds what can be rewritten per round of garbage
 /// collection.
@@ -40,19 +38,24 @@ impl<F> SpaceAccounting<F> {
     /// lies at the ends of segments.
     pub(in crate::store) fn shard_capacity_bytes(&self) -> u64 {
         let state = self.lock();
-        let purpose = AllocationPurpose::CLIENT_SHARD;
-        let segments_to_leave_free = state.segments_to_leave_free(self, purpose);
-        match state.append_location(RECORD_BYTES_MAX as u32, purpose, segments_to_leave_free) {
-            AppendLocation::Full => state.live_records_and_bytes.1,
-            _ => {
-                let segment_count = state.attainable_segment_count(self);
-                segment_count.saturating_sub(segments_to_leave_free) * u64::from(self.segment_bytes)
-            }
+        if state.rejects_client_shards(self) {
+            return state.live_records_and_bytes.1;
         }
+        let reserved_count = state.segments_to_leave_free(self, AllocationPurpose::CLIENT_SHARD);
+        let segment_count = state.attainable_segment_count(self);
+        segment_count.saturating_sub(reserved_count) * u64::from(self.segment_bytes)
     }
 }
 
 impl<F> SpaceState<F> {
+    /// Whether a client's shard of the maximum size would be rejected.
+    pub(super) fn rejects_client_shards(&self, space: &SpaceAccounting<F>) -> bool {
+        let purpose = AllocationPurpose::CLIENT_SHARD;
+        let reserved_count = self.segments_to_leave_free(space, purpose);
+        let location = self.append_location(RECORD_BYTES_MAX as u32, purpose, reserved_count);
+        matches!(location, AppendLocation::Full)
+    }
+
     /// Returns the number of segments that exist, or that fit on the disk.
     fn attainable_segment_count(&self, space: &SpaceAccounting<F>) -> u64 {
         let existing_count = (self.segments.len() - self.truncated_segments.len()) as u64;
@@ -61,12 +64,8 @@ impl<F> SpaceState<F> {
     }
 
     fn reserve_segment_count(&self, space: &SpaceAccounting<F>) -> u64 {
-        match self.attainable_segment_count(space) {
-            count if count < SEGMENTS_FOR_RESERVE_MIN => 0,
-            count => {
-                (count / SMALL_DISK_RESERVE_DIVISOR).min(4 + count / LARGE_DISK_RESERVE_DIVISOR)
-            }
-        }
+        let count = self.attainable_segment_count(space);
+        (count / SMALL_DISK_RESERVE_DIVISOR).min(4 + count / LARGE_DISK_RESERVE_DIVISOR)
     }
 
     /// Returns how many segments must remain free after an allocation with this purpose.
@@ -88,7 +87,7 @@ impl<F> SpaceState<F> {
                 spare_count + self.reserve_segment_count(space)
             }
             AllocationPurpose::Shard(ReserveAccess::Half) => {
-                spare_count + self.reserve_segment_count(space) / 2
+                spare_count + self.reserve_segment_count(space).div_ceil(2)
             }
             AllocationPurpose::Shard(ReserveAccess::All) => {
                 spare_count - spare_count.saturating_sub(2) / 2

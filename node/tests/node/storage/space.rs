@@ -201,6 +201,51 @@ fn scattered_deletions_free_a_full_disk() {
     }
 }
 
+const MEDIUM_SHARD_BYTES: usize = 12 << 10;
+
+/// Fills a disk of 16 segments that hold 63 shards each, and deletes those that `is_deleted` selects
+/// by their number and the total count. Checks that nearly as many fit again, and that nothing is
+/// lost or comes back after a power cut.
+fn assert_deleted_space_is_reused(is_deleted: impl Fn(u64, u64) -> bool) {
+    let mut fixture = DiskFixture::new();
+    let disk_settings = test_disk_settings(1 << 20, 16);
+    let disk_store = create_disk_store(fixture.disk.clone(), disk_settings).unwrap();
+    let is_stored = |number: &u64| store(&disk_store, *number, MEDIUM_SHARD_BYTES).is_ok();
+    let stored_count = (0..).take_while(is_stored).count() as u64;
+    let deleted_numbers = || (0..stored_count).filter(|number| is_deleted(*number, stored_count));
+    delete_in_one_request(&disk_store, deleted_numbers(), MEDIUM_SHARD_BYTES);
+    let total_count = stored_count + deleted_numbers().count() as u64 * 3 / 4;
+    for number in stored_count..total_count {
+        let is_stored_in_time = (0..3000).any(|_| {
+            is_stored(&number) || {
+                std::thread::sleep(Duration::from_millis(20));
+                false
+            }
+        });
+        assert!(is_stored_in_time, "{} shards left", total_count - number);
+    }
+    // The records are moved about once: compaction comes to rest.
+    assert!(wait_for_compaction(&disk_store) < 2 * disk_settings.capacity_bytes);
+    fixture.cut_power(0, None);
+    drop(disk_store);
+    let disk_store = open_disk_store(fixture.disk.clone(), disk_settings).unwrap();
+    for number in 0..total_count {
+        let is_live = number >= stored_count || !is_deleted(number, stored_count);
+        let result = fetch_and_check(&disk_store, number, MEDIUM_SHARD_BYTES);
+        assert_eq!(result, is_live.then_some(()).ok_or(ShardError::NotFound));
+    }
+}
+
+#[test]
+fn deleting_three_percent_evenly_frees_a_full_disk() {
+    assert_deleted_space_is_reused(|number, _| number.is_multiple_of(32));
+}
+
+#[test]
+fn garbage_in_the_active_segment_of_a_full_disk_is_freed() {
+    assert_deleted_space_is_reused(|number, count| number + 20 >= count);
+}
+
 #[test]
 fn spare_segments_stay_reserved_after_restart() {
     for segment_count in [8, 16] {
@@ -336,7 +381,7 @@ fn deleted_shards_stay_deleted_and_segments_are_reused() {
 #[test]
 fn mostly_dead_segments_are_compacted_without_loss() {
     let mut fixture = DiskFixture::new();
-    let disk_settings = test_disk_settings(SEGMENT_BYTES, 16);
+    let disk_settings = test_disk_settings(SEGMENT_BYTES, 17);
     let disk_store = create_disk_store(fixture.disk.clone(), disk_settings).unwrap();
     let is_live = |number: &u64| number % 4 == 1;
     store_shards(&disk_store, 0..800, SMALL_SHARD_BYTES);
@@ -345,7 +390,7 @@ fn mostly_dead_segments_are_compacted_without_loss() {
         (0..800).filter(|number| !is_live(number)),
         SMALL_SHARD_BYTES,
     );
-    // Thirteen of the sixteen segments are in use, and each has live records. The new shards need
+    // Thirteen of the fourteen segments for shards are in use, and each has live records. The new shards need
     // ten segments, so they fit only after compaction.
     for shard_number in 1000..1600 {
         assert_eq!(
