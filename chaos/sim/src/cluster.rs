@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use tenfour_chaos::checks::capacity::{SMALL_CAPACITY, SMALL_SEGMENT};
+use tenfour_chaos::checks::capacity::small_disk_options;
 use tenfour_chaos::checks::survival::HostDir;
 use tenfour_chaos::cluster::ROOT_CREDENTIALS;
 use tenfour_chaos::load::expiry;
@@ -75,8 +75,8 @@ pub struct ServerOptions {
     pub has_encrypting_gateways: bool,
     /// Whether a node that stays down is marked out, so that its shards are rebuilt elsewhere.
     pub marks_nodes_out: bool,
-    /// Whether the disks are small enough to be filled.
-    pub has_small_disks: bool,
+    /// Set if the disks are small enough to be filled.
+    pub small_disk_segment_count: Option<u8>,
     /// Whether a node replaces a lost disk by itself.
     pub replaces_lost_disks: bool,
 }
@@ -394,10 +394,9 @@ impl Cluster {
                 .disk_replacing_machines
                 .borrow()
                 .contains(&original_of(machine));
-        let (segment, capacity) = if self.options.has_small_disks {
-            (SMALL_SEGMENT, SMALL_CAPACITY)
-        } else {
-            ("8MiB", "1GiB")
+        let (segment, capacity) = match self.options.small_disk_segment_count {
+            Some(segment_count) => small_disk_options(segment_count),
+            None => ("8MiB".to_owned(), "1GiB".to_owned()),
         };
         let disk_ids = (self.id_in_role(machine)..).step_by(DISK_ID_STEP);
         let sections = disk_ids.zip(self.disk_dirs(machine)).map(|(id, dir)| {
@@ -495,7 +494,7 @@ pub fn clone_of(machine: MachineId) -> MachineId {
 }
 
 /// Returns the machine that `machine` is a clone of, or else `machine` itself.
-pub fn original_of(machine: MachineId) -> MachineId {
+fn original_of(machine: MachineId) -> MachineId {
     machine % CLONE_MACHINE_OFFSET
 }
 

@@ -37,6 +37,7 @@ use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc;
 use std::time::Instant;
+use tenfour_chaos::checks::capacity::SEGMENT_COUNT_MIN;
 use tenfour_report::units::ByteSize;
 use tenfour_sim_kernel as kernel;
 use tenfour_types::TimeScale;
@@ -79,6 +80,15 @@ struct Arguments {
         conflicts_with_all = ["permanent", "direct_reads", "backups", "remotes", "appends", "cache", "shares"]
     )]
     fill: Option<u8>,
+    /// Number of segments of each disk of a cluster that is filled.
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = SEGMENT_COUNT_MIN,
+        value_parser = clap::value_parser!(u8).range(i64::from(SEGMENT_COUNT_MIN)..=64),
+        requires = "fill"
+    )]
+    segments: u8,
     /// Number of gateways.
     #[arg(long, value_name = "N", default_value_t = 2, value_parser = clap::value_parser!(u16).range(1..=8))]
     gateways: u16,
@@ -170,7 +180,10 @@ impl Arguments {
             format!("--timeout-scale={}", self.timeout_scale),
         ];
         options.extend(self.hosts.map(|count| format!("--hosts={count}")));
-        options.extend(self.fill.map(|percent| format!("--fill={percent}")));
+        if let Some(percent) = self.fill {
+            options.push(format!("--fill={percent}"));
+            options.push(format!("--segments={}", self.segments));
+        }
         let flags = [
             ("--direct-reads", self.direct_reads),
             ("--plain", self.plain),

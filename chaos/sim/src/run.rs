@@ -4,7 +4,7 @@
 //! The history is the record of all client operations and their outcomes. A violation is a failed
 //! check of an invariant. `docs/TESTING.md` lists the invariants under ids such as I7.
 
-use crate::cluster::{Cluster, ClusterSize, Role, SERVER_PORT, ServerOptions, original_of};
+use crate::cluster::{Cluster, ClusterSize, Role, SERVER_PORT, ServerOptions};
 use crate::inject::inject_faults;
 use crate::kernel;
 use crate::liveness;
@@ -73,6 +73,8 @@ pub struct RunOptions {
     pub use_appends: bool,
     /// How full the cluster is when the load starts.
     pub fill_percent: Option<u8>,
+    /// The size of the disks of a cluster that is filled.
+    pub segments_per_disk: u8,
     /// Whether faults never end, in place of those of `fault_spec`.
     pub has_permanent_faults: bool,
     pub fault_spec: FaultSpec,
@@ -130,7 +132,7 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
         // An append is rejected if its gateway's default encryption differs from the object's.
         has_encrypting_gateways: !options.use_appends,
         marks_nodes_out: options.has_permanent_faults,
-        has_small_disks: options.fill_percent.is_some(),
+        small_disk_segment_count: options.fill_percent.map(|_| options.segments_per_disk),
         replaces_lost_disks: !options.fault_spec.includes(SimFaultKind::ReplaceDisk),
     };
     let (cluster, metadata) =
@@ -418,12 +420,6 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
             server_exits.remove(index);
         }
     }
-    // A clone fault excuses exits of both copies of the node, since either may be rejected.
-    server_exits.retain(|(machine, _)| {
-        !faults.iter().any(|fault| {
-            fault.kind == SimFaultKind::CloneNode && fault.machine == original_of(*machine)
-        })
-    });
     let exit_messages = server_exits.into_iter().map(|(machine, exit_status)| {
         format!(
             "{:?} {machine} ended with status {exit_status}",

@@ -93,8 +93,10 @@ fn choose_options(seed: u64) -> String {
         // The other workloads need their writes to succeed. The data would not fit without a
         // drained node, or without a failed disk that nobody replaces.
         2 => format!(
-            "--plain --fill {} --nodes {} --load-s 6 --clients 1 --bytes-max 10KiB --faults {}",
+            "--plain --fill {} --segments {} --nodes {} --load-s 6 --clients 1 --bytes-max 10KiB \
+             --faults {}",
             pick(rng, &[50, 67, 80, 90, 97]),
+            pick(rng, &[16, 16, 21, 32]),
             pick(rng, &[3, 3, 4]),
             choose_faults(rng, |kind| !matches!(
                 kind,

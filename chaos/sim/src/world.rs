@@ -23,7 +23,7 @@ const DIGEST_PREFIX: &str = "digest ";
 /// A run's CPU time limit is `base + factor * load duration`. This constant holds `(base, factor)`.
 /// A run that exceeds the limit is considered stuck.
 const CPU_TIME_BASE_AND_LOAD_FACTOR: (Duration, u32) = (Duration::from_secs(60), 60);
-const CPU_TIME_PER_FILLED_DISK: Duration = Duration::from_secs(150);
+const CPU_TIME_PER_FILLED_SEGMENT: Duration = Duration::from_secs(5);
 /// Maximum number of operations that are printed from the history of one key.
 const PRINTED_OPERATIONS_MAX: usize = 40;
 
@@ -129,17 +129,18 @@ pub fn run_in_process(arguments: &Arguments) -> Result<bool> {
         use_cache_bucket: arguments.cache,
         use_shares: arguments.shares,
         fill_percent: arguments.fill,
+        segments_per_disk: arguments.segments,
         has_permanent_faults: arguments.permanent,
         fault_spec: arguments.fault_spec(),
         time_scale: arguments.timeout_scale,
     };
-    let filled_disk_count = arguments
-        .fill
-        .map_or(0, |_| arguments.nodes * arguments.disks);
+    let filled_segment_count = arguments.fill.map_or(0, |_| {
+        arguments.nodes * arguments.disks * u16::from(arguments.segments)
+    });
     kernel::host::limit_cpu_time_and_malloc_arenas(
         CPU_TIME_BASE_AND_LOAD_FACTOR.0
             + options.load_duration * CPU_TIME_BASE_AND_LOAD_FACTOR.1
-            + CPU_TIME_PER_FILLED_DISK * filled_disk_count.into(),
+            + CPU_TIME_PER_FILLED_SEGMENT * filled_segment_count.into(),
     );
     tenfour_daemon::log::init("info")?;
     // Initialise AWS-LC's random number generator before the simulation starts. Otherwise, it would

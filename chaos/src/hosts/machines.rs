@@ -2,7 +2,7 @@
 //! storage node and a gateway. The other hosts run only a storage node. Each host is in a rack of
 //! its own. Each process is started from its own configuration file, and no supervisor restarts it.
 
-use crate::checks::capacity::{SMALL_CAPACITY, SMALL_SEGMENT};
+use crate::checks::capacity::{SEGMENT_COUNT_MIN, small_disk_options};
 use crate::checks::spread;
 use crate::checks::survival::HostDir;
 use crate::cluster::ROOT_CREDENTIALS;
@@ -261,8 +261,8 @@ impl SimulatedHosts {
     /// Returns the configuration of a node of the host `owner_number`, for running on `host_number`.
     fn node_toml(&self, owner_number: u32, node_index: u32, host_number: u32) -> String {
         let (segment, capacity) = match self.layout {
-            Layout::SmallDisks => (SMALL_SEGMENT, SMALL_CAPACITY),
-            Layout::NodePerHost | Layout::NodePerDisk => ("8MiB", "2GiB"),
+            Layout::SmallDisks => small_disk_options(SEGMENT_COUNT_MIN),
+            Layout::NodePerHost | Layout::NodePerDisk => ("8MiB".to_owned(), "2GiB".to_owned()),
         };
         let mut lines = vec![format!(
             "id = {}\nrack = 'rack-{owner_number}'\nphysical_host = '{}'\nlisten = ['{}:{}']\nfabric = 'tcp'\n\

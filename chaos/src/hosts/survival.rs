@@ -188,13 +188,21 @@ async fn replace_disk_of_full_cluster(
     fill_percent: u8,
 ) -> Result<()> {
     let filler = Filler::fill(metadata.clone(), &hosts.s3_url(WITNESS), fill_percent).await?;
+    println!("the cluster is {fill_percent} % full, and loses a disk");
     wipe_dir(&hosts.disk_dirs(VICTIM)[0])?;
     sleep(OUTAGE_TIME).await;
+    if let Some(finding) = filler.verify_shortage_is_reported().await.context("I23")? {
+        println!("{finding}");
+    }
+    println!("replacing the disk");
     hosts.kill_host(VICTIM).await?;
     hosts.replaces_lost_disks = true;
     hosts.start_host(VICTIM)?;
     match audited(hosts, metadata, filler.finish()).await? {
         Some(violation) => bail!("{}: {}", violation.invariant, violation.text),
-        None => Ok(()),
+        None => {
+            println!("repair has finished, and deleting small objects has made space");
+            Ok(())
+        }
     }
 }
