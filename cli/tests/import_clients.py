@@ -173,6 +173,7 @@ def populate() -> None:
     upload_parts("plain", "parts", [5 * MIB + 1, 6 * MIB, 17])
     upload_parts("versioned", "parts", [5 * MIB, 3], ChecksumAlgorithm="SHA256")
     upload_parts("plain", "skipped-part-number", [5 * MIB, 3], step=2, ChecksumAlgorithm="SHA256")
+    upload_parts("plain", "empty-last-part", [5 * MIB, 5 * MIB + 1, 0])
     upload_parts("versioned", "one-part", [1000])
     rule = {"ID": "tmp", "Status": "Enabled", "Filter": {"Prefix": "tmp/"}, "Expiration": {"Days": 7}}
     minio.put_bucket_lifecycle_configuration(Bucket="plain", LifecycleConfiguration={"Rules": [rule]})

@@ -249,6 +249,42 @@ def a_change_of_tags_leaves_the_replicas_locks_alone():
     assert s3.get_object_tagging(Bucket=west, Key="k")["TagSet"] == [{"Key": "a", "Value": "3"}]
 
 
+def removals_reach_a_replica_that_hides_its_attributes():
+    east, west = new_bucket(ObjectLockEnabledForBucket=True), new_bucket(ObjectLockEnabledForBucket=True)
+
+    def hide(method, path, forward):
+        if method != "HEAD":
+            return None
+        status, headers, body = forward()
+        return status, [(name, value) for name, value in headers if name not in ("x-amz-tagging-count", "x-amz-object-lock-legal-hold")], body
+
+    add_relay("hiding", hide)
+    replicate(east, "hiding", west)
+    put(east, "k", Tagging="a=1", ObjectLockLegalHoldStatus="ON")
+    wait_for_status(east, "k")
+    s3.delete_object_tagging(Bucket=east, Key="k")
+    s3.put_object_legal_hold(Bucket=east, Key="k", LegalHold={"Status": "OFF"})
+    wait_for_status(east, "k")
+    assert s3.get_object_tagging(Bucket=west, Key="k")["TagSet"] == []
+    assert s3.head_object(Bucket=west, Key="k")["ObjectLockLegalHoldStatus"] == "OFF"
+
+
+def logs_are_imported_and_replicated_with_their_checksums():
+    source, copy, replica = new_bucket(False), new_bucket(False), new_bucket()
+    logs = {f"{algorithm}-{size}": (algorithm, os.urandom(size)) for algorithm in ("SHA1", "SHA256", "CRC32") for size in (0, 70)}
+    for key, (algorithm, body) in logs.items():
+        put(source, key, body, WriteOffsetBytes=0, ChecksumAlgorithm=algorithm)
+    result = run_pass(f"self/{source}", copy)
+    assert result.returncode == 0, result
+    cluster.json(f"import finish --bucket {copy}")
+    s3.put_bucket_versioning(Bucket=copy, VersioningConfiguration={"Status": "Enabled"})
+    replicate(copy, "self", replica)
+    for key, (algorithm, body) in logs.items():
+        wait_for_status(copy, key)
+        heads = [s3.head_object(Bucket=bucket, Key=key, ChecksumMode="ENABLED") for bucket in (source, copy, replica)]
+        assert len({(head["ETag"], head[f"Checksum{algorithm}"]) for head in heads}) == 1 and read(replica, key) == body, heads
+
+
 def one_remote_or_key_delays_no_other():
     released = threading.Event()
     add_relay("stalling", lambda method, path, forward: method == "PUT" and released.wait() and None)
@@ -447,7 +483,7 @@ SCENARIOS = {
         finish_refuses_to_lose_what_the_source_has, only_deletions_from_before_the_import_are_copied, a_misbehaving_source_is_not_believed,
         failback_adds_and_never_removes, one_remote_or_key_delays_no_other, replicas_obey_the_destination, restricted_keys_bind_replication,
         operators_get_no_rights_to_buckets, a_reused_access_key_inherits_nothing, a_change_of_tags_leaves_the_replicas_locks_alone,
-        an_append_does_not_hide_one_at_the_source,
+        an_append_does_not_hide_one_at_the_source, removals_reach_a_replica_that_hides_its_attributes, logs_are_imported_and_replicated_with_their_checksums,
     ],
     "connections": [
         unfinished_requests_block_nobody, disabling_a_user_ends_its_uploads, signatures_survive_dropped_headers_and_explain_mismatches,

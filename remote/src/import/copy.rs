@@ -16,6 +16,7 @@ use crate::client::{Method, ObjectHead, RemoteClient, RemoteError, Request, Resp
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
+use std::ops::Range;
 use tenfour_kms::EncryptionRequest;
 use tenfour_metadata_client::api::{IndexCommand, Precondition};
 use tenfour_ops::checksum::{self, ChecksumHasher, MultiChecksumHasher};
@@ -46,10 +47,10 @@ const RANGE_BYTES: u64 = 256 << 20;
 enum PartSource<'a> {
     /// The object's parts, by their numbers. Holds the number of parts.
     Numbers(u32),
-    /// The `Range` header of each of the object's parts.
-    OriginalRanges(&'a [String]),
-    /// The `Range` headers of parts that may differ from those of the object.
-    OwnRanges(&'a [String]),
+    /// The byte range of each of the object's parts. The last may be empty.
+    OriginalRanges(&'a [Range<u64>]),
+    /// The byte ranges of parts that may differ from those of the object.
+    OwnRanges(&'a [Range<u64>]),
 }
 
 /// One version of an object at the source, with the client needed to read or copy it.
@@ -134,8 +135,8 @@ impl SourceObject<'_> {
                     .copy_parts(PartSource::Numbers(part_count), limiter)
                     .await
                 {
-                    // MinIO cannot serve every part by number if the original upload skipped some
-                    // part numbers. Fall back to byte ranges.
+                    // MinIO cannot serve an empty part by number, nor every part if the original
+                    // upload skipped some part numbers. Fall back to byte ranges.
                     Err(ImportError::Source(error)) if error.status() == Some(416) => {
                         match self.fetch_part_ranges(part_count).await {
                             Ok(ranges) => {
@@ -187,8 +188,8 @@ impl SourceObject<'_> {
             .await
     }
 
-    /// Calls GetObjectAttributes, and returns a `Range` header value for each part.
-    async fn fetch_part_ranges(&self, part_count: u32) -> Result<Vec<String>, RemoteError> {
+    /// Calls GetObjectAttributes, and returns the byte range of each part.
+    async fn fetch_part_ranges(&self, part_count: u32) -> Result<Vec<Range<u64>>, RemoteError> {
         let request = self
             .conditional_request(Method::GET)
             .query("attributes", "")
@@ -196,16 +197,16 @@ impl SourceObject<'_> {
             .header("x-amz-max-parts", &PARTS_MAX.to_string());
         let (_, xml) = request.fetch_text().await?;
         let mut part_end = 0_u64;
-        let range_headers: Option<Vec<String>> = element_contents(&xml, "Part")
+        let ranges: Option<Vec<_>> = element_contents(&xml, "Part")
             .map(|part| {
                 let part_start = part_end;
                 let part_bytes = element_text(part, "Size")?.parse::<u64>().ok()?;
                 part_end = part_start.checked_add(part_bytes)?;
-                Some(format!("bytes={part_start}-{}", part_end.checked_sub(1)?))
+                Some(part_start..part_end)
             })
             .collect();
-        range_headers
-            .filter(|headers| headers.len() == part_count as usize)
+        ranges
+            .filter(|ranges| ranges.len() == part_count as usize)
             .ok_or_else(|| {
                 RemoteError::InvalidResponse(
                     "the list of the object's parts is incomplete".to_owned(),
@@ -276,7 +277,7 @@ impl SourceObject<'_> {
         let (headers, encryption) = self.prepare_headers_and_encryption(&head).await?;
         let expected_digests = self.expected_digests(&head);
         let mut download = Download::new(
-            response,
+            Some(response),
             self.version.size,
             expected_digests.checksum_kinds(),
             limiter,
@@ -315,7 +316,7 @@ impl SourceObject<'_> {
         part_source: PartSource<'_>,
         limiter: &TransferLimiter,
     ) -> Result<(), ImportError> {
-        let (part_count, range_headers) = match part_source {
+        let (part_count, ranges) = match part_source {
             PartSource::Numbers(part_count) => (part_count, &[][..]),
             PartSource::OriginalRanges(ranges) | PartSource::OwnRanges(ranges) => {
                 (ranges.len() as u32, ranges)
@@ -361,9 +362,7 @@ impl SourceObject<'_> {
                 .map(|part_number| {
                     self.copy_part(
                         (upload_id, part_number, part_count),
-                        range_headers
-                            .get(part_number as usize - 1)
-                            .map(String::as_str),
+                        ranges.get(part_number as usize - 1),
                         &encryption,
                         expected_digests.checksum_kinds(),
                         limiter,
@@ -390,7 +389,7 @@ impl SourceObject<'_> {
     async fn copy_part(
         &self,
         (upload_id, part_number, part_count): (UploadId, u32, u32),
-        range_header: Option<&str>,
+        range: Option<&Range<u64>>,
         encryption: &WriteEncryption,
         checksum_kinds: Vec<ChecksumKind>,
         limiter: &TransferLimiter,
@@ -398,16 +397,20 @@ impl SourceObject<'_> {
         let _permit = limiter
             .reserve_memory(self.version.size / u64::from(part_count))
             .await;
-        let request = match range_header {
-            Some(range_header) => self
-                .conditional_request(Method::GET)
-                .header("range", range_header),
-            None => self
-                .conditional_request(Method::GET)
-                .query("partNumber", &part_number.to_string()),
+        let request = self.conditional_request(Method::GET);
+        let response = match range {
+            // A `Range` header cannot ask for no bytes.
+            Some(range) if range.is_empty() => None,
+            Some(Range { start, end }) => {
+                let request = request.header("range", &format!("bytes={start}-{}", end - 1));
+                Some(request.send().await?)
+            }
+            None => {
+                let request = request.query("partNumber", &part_number.to_string());
+                Some(request.send().await?)
+            }
         };
-        let response = request.send().await?;
-        let part_bytes = content_length(&response)?;
+        let part_bytes = response.as_ref().map_or(Ok(0), content_length)?;
         let destination = WriteDestination::Part {
             key: self.key.clone(),
             upload_id,
@@ -485,6 +488,9 @@ impl SourceObject<'_> {
                     true,
                     &part_checksums,
                 ));
+            } else if let [(_, only_checksum)] = part_checksums[..] {
+                // An object that one append has created has one part, and the SHA of its data.
+                computed_checksums.extend(only_checksum.cloned());
             }
             computed_checksums.extend(checksum::combine_part_checksums(
                 kind,
@@ -583,10 +589,10 @@ pub(super) fn validated_headers(head: &ObjectHead) -> Result<Headers, ImportErro
     Ok(headers)
 }
 
-/// Returns the `Range` headers in which to read a large object. If its `part_count` parts can have
+/// Returns the byte ranges in which to read a large object. If its `part_count` parts can have
 /// been a whole number of MiB each, as most tools make them, uses those. The ETag can then be
 /// recomputed, which saves a second read.
-fn split_into_ranges(size: u64, part_count: Option<u32>) -> Vec<String> {
+fn split_into_ranges(size: u64, part_count: Option<u32>) -> Vec<Range<u64>> {
     let guess_part_bytes = |count: u32| {
         let bytes = size.div_ceil(count.into()).next_multiple_of(1 << 20);
         (bytes <= PUT_BYTES_MAX && size.div_ceil(bytes) == u64::from(count)).then_some(bytes)
@@ -597,7 +603,7 @@ fn split_into_ranges(size: u64, part_count: Option<u32>) -> Vec<String> {
         .unwrap_or_else(|| size.div_ceil(PARTS_MAX.into()).max(RANGE_BYTES));
     (0..size)
         .step_by(range_bytes as usize)
-        .map(|start| format!("bytes={start}-{}", size.min(start + range_bytes) - 1))
+        .map(|start| start..size.min(start + range_bytes))
         .collect()
 }
 
@@ -695,7 +701,8 @@ impl ExpectedDigests {
 
 /// Feeds the body of a GET response from the source into a local PUT.
 struct Download<'a> {
-    response: Response,
+    /// `None` for an empty part.
+    response: Option<Response>,
     size: u64,
     unread_chunk: Bytes,
     hashers: Option<MultiChecksumHasher>,
@@ -710,7 +717,7 @@ struct Download<'a> {
 
 impl<'a> Download<'a> {
     fn new(
-        response: Response,
+        response: Option<Response>,
         size: u64,
         checksum_kinds: Vec<ChecksumKind>,
         limiter: &'a TransferLimiter,
@@ -734,8 +741,10 @@ impl<'a> Download<'a> {
     /// Receives the next chunk if the current one has been consumed. At the end of the body,
     /// `unread_chunk` stays empty.
     async fn fill_chunk(&mut self) -> Result<(), SourceError> {
-        while self.unread_chunk.is_empty() {
-            match self.response.next_chunk().await {
+        while self.unread_chunk.is_empty()
+            && let Some(response) = &mut self.response
+        {
+            match response.next_chunk().await {
                 Ok(Some(chunk)) => self.unread_chunk = chunk,
                 Ok(None) => break,
                 Err(error) => return Err(self.record_failure(error)),
@@ -884,11 +893,8 @@ mod tests {
     #[test]
     fn large_objects_are_split_at_their_likely_part_boundaries() {
         let ranges = split_into_ranges((6 << 30) + 5, Some(385));
-        assert_eq!(
-            (ranges.len(), ranges[0].as_str()),
-            (385, "bytes=0-16777215")
-        );
-        assert_eq!(ranges[384], "bytes=6442450944-6442450948");
+        assert_eq!((ranges.len(), &ranges[0]), (385, &(0..16 << 20)));
+        assert_eq!(ranges[384], 6 << 30..(6 << 30) + 5);
         for part_count in [None, Some(1), Some(9999)] {
             assert_eq!(split_into_ranges(6 << 30, part_count).len(), 24);
         }

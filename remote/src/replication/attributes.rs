@@ -25,7 +25,8 @@ pub(super) fn active_retention(attributes: &Attributes) -> Option<Retention> {
 }
 
 /// Updates the replica's tags, legal hold and retention to match `desired_attributes`.
-/// `replica_head` holds the replica's current metadata.
+/// `replica_head` holds the replica's current metadata. What it lacks may exist nevertheless: S3
+/// omits attributes that the user may not read, and some stores count tags only for a GET.
 ///
 /// An attribute whose flag is in `unchanged_flags` is left alone, because any difference in it is a
 /// client's change at the destination.
@@ -51,7 +52,9 @@ pub(super) async fn update_replica_attributes(
         let tag_elements: String = desired_attributes.tags.iter().map(tag_to_xml).collect();
         let tagging_xml = format!("<Tagging><TagSet>{tag_elements}</TagSet></Tagging>");
         send_xml(subresource_request(Method::PUT, "tagging"), tagging_xml).await?;
-    } else if has_changed(TAGS_UNCHANGED) && replica_head.has_tags {
+    } else if has_changed(TAGS_UNCHANGED)
+        && (replica_head.has_tags || may_have_tags(destination_bucket, key, version_id).await?)
+    {
         let request = subresource_request(Method::DELETE, "tagging").idempotent();
         match request.send().await {
             // The store does not support tags.
@@ -59,17 +62,27 @@ pub(super) async fn update_replica_attributes(
             result => drop(result?),
         }
     }
+    let replica_attributes = &replica_head.attributes;
+    let shown_hold = replica_attributes
+        .hold_was_set
+        .then_some(replica_attributes.legal_hold);
     if has_changed(LEGAL_HOLD_UNCHANGED)
         && desired_attributes.hold_was_set
-        && desired_attributes.legal_hold != replica_head.attributes.legal_hold
+        && shown_hold != Some(desired_attributes.legal_hold)
     {
         let status = legal_hold_status(desired_attributes.legal_hold);
         let legal_hold_xml = format!("<LegalHold><Status>{status}</Status></LegalHold>");
-        send_xml(
+        let is_probably_off = !desired_attributes.legal_hold && shown_hold.is_none();
+        match send_xml(
             subresource_request(Method::PUT, "legal-hold"),
             legal_hold_xml,
         )
-        .await?;
+        .await
+        {
+            // The bucket has no Object Lock, and so no hold to release.
+            Err(error) if is_probably_off && matches!(error.status(), Some(400 | 405 | 501)) => {}
+            result => result?,
+        }
     }
     // A replica's retention is never removed, because the destination may have set it: by its
     // default retention, or for a client during a failover.
@@ -97,6 +110,20 @@ pub(super) async fn update_replica_attributes(
         "<Retention><Mode>{mode}</Mode><RetainUntilDate>{date}</RetainUntilDate></Retention>"
     );
     send_xml(request, xml).await
+}
+
+async fn may_have_tags(
+    destination_bucket: &DestinationBucket,
+    key: &str,
+    version_id: &str,
+) -> Result<bool, RemoteError> {
+    match destination_bucket.get_tags(key, version_id).await {
+        Ok(tags) => Ok(!tags.is_empty()),
+        // The store does not support tags.
+        Err(error) if error.status() == Some(400) => Ok(false),
+        Err(error) if error.status() == Some(403) => Ok(true),
+        Err(error) => Err(error),
+    }
 }
 
 async fn send_xml(request: Request<'_>, xml: String) -> Result<(), RemoteError> {

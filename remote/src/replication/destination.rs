@@ -76,6 +76,16 @@ impl DestinationBucket {
         self.client.request(method, &self.destination.bucket, key)
     }
 
+    pub(super) async fn get_tags(
+        &self,
+        key: &str,
+        version_id: &str,
+    ) -> Result<Vec<(String, String)>, RemoteError> {
+        self.client
+            .get_tags(&self.destination.bucket, key, Some(version_id))
+            .await
+    }
+
     pub(super) async fn look_up_version(
         &self,
         key: &str,

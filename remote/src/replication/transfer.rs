@@ -21,7 +21,9 @@ use super::source::SourceBucket;
 use super::upload::ReplicaUpload;
 use crate::client::{ListedVersion, Method, ObjectHead};
 use std::sync::Arc;
-use tenfour_metadata_client::api::index::replication::{TaskChange, TaskWithDestinationIds};
+use tenfour_metadata_client::api::index::replication::{
+    LEGAL_HOLD_UNCHANGED, TAGS_UNCHANGED, TaskChange, TaskWithDestinationIds,
+};
 use tenfour_metadata_client::jobs::JobKind;
 use tenfour_ops::attributes::join_attributes;
 use tenfour_ops::encryption::request_headers::{
@@ -32,7 +34,7 @@ use tenfour_ops::headers::{USER_METADATA_PREFIX, is_stored};
 use tenfour_ops::identity::VersionIdentity;
 use tenfour_ops::replication::{ReplicationConfig, replica};
 use tenfour_ops::transfer::{ReadError, ReadRange};
-use tenfour_ops::{encoded_words, now_ms};
+use tenfour_ops::{checksum, encoded_words, now_ms};
 use tenfour_types::{Attributes, EncryptionKind, Manifest};
 
 const NULL_VERSION_ID: &str = "null";
@@ -186,10 +188,23 @@ impl VersionTransfer<'_> {
         }
         // S3 accepts Object Lock headers only with a checksum. If the upload had no checksum, it
         // omitted those headers, so set the retention and legal hold now.
-        if let (OriginalVersion::Object { manifest, .. }, Some(id)) = (&original, &replica_id)
+        if let (
+            OriginalVersion::Object {
+                manifest,
+                attributes,
+                ..
+            },
+            Some(id),
+        ) = (&original, &replica_id)
             && manifest.checksums.is_empty()
         {
-            self.update_replica_if_exists(id, &original, 0).await?;
+            let unchanged_flags = if attributes.legal_hold {
+                TAGS_UNCHANGED
+            } else {
+                TAGS_UNCHANGED | LEGAL_HOLD_UNCHANGED
+            };
+            self.update_replica_if_exists(id, &original, unchanged_flags)
+                .await?;
         }
         Ok(replica_id)
     }
@@ -351,8 +366,13 @@ impl VersionTransfer<'_> {
                  it must put the replication configuration again"
             )));
         }
+        // Only a single PUT can carry the SHA of a whole object, as an imported log may have it.
+        let has_whole_sha = object.manifest.checksums.first().is_some_and(|checksum| {
+            checksum.parts.is_none() && !checksum::is_combinable(checksum.kind)
+        });
         // Some stores reject an empty part that has a checksum.
         let is_multipart = object.part_count.is_some()
+            && !has_whole_sha
             && (object.manifest.size > 0 || self.destination_bucket.keeps_version_identity());
         Ok(OriginalVersion::Object {
             manifest: object.manifest,
