@@ -137,6 +137,8 @@ const ACTION_SPECIFIC_KEYS: &[(&str, &[&str])] = &[
     ),
     ("s3:x-amz-storage-class", PUT_OBJECT_ACTIONS),
     ("s3:x-amz-website-redirect-location", PUT_OBJECT_ACTIONS),
+    // tenfour's own. Every write other than an append rejects the header.
+    ("s3:x-amz-write-offset-bytes", PUT_OBJECT_ACTIONS),
 ];
 
 /// Maps a request's main action to the additional actions that the request may need permission for.

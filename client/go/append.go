@@ -16,7 +16,7 @@ const (
 type AppenderOptions struct {
 	// Offset is the offset of the first record. The default is the object's size, or 0 if it is missing.
 	Offset *int64
-	// Headers are as for AppendObject.
+	// Headers are as for AppendObject, and go with every request.
 	Headers map[string]string
 	// QueueBytes limits what is queued behind the request in flight, up to 1 GiB. A larger record is accepted once the queue is empty. The default
 	// is 4 MiB.
@@ -39,7 +39,7 @@ func checkOffset(offset int64) error {
 // AppendObject appends up to 5 GiB to an object whose size is offset, or fails with InvalidWriteOffset. Offset 0 creates a missing object. On success,
 // the data is durable and visible, and the result's Size is the next offset. Retries never duplicate the data. The bucket must not be versioned.
 //
-// Headers describe a new object, but pass encryption headers with every append.
+// Headers describe a new object, and an existing one rejects those that differ from its own. Pass SSE-KMS and SSE-C headers with every append.
 func (client *Client) AppendObject(ctx context.Context, bucket, key string, offset int64, data []byte, options *PutOptions) (*Object, error) {
 	if err := checkOffset(offset); err != nil {
 		return nil, err

@@ -131,6 +131,8 @@ type appendStream struct {
 	queueBytes            int
 	// headers is used only by the sending goroutine, which runs while durable is less than end.
 	headers map[string]string
+	// firstOffset is the offset of the stream's first record.
+	firstOffset int64
 
 	mutex        sync.Mutex
 	queue        []byte
@@ -163,6 +165,7 @@ func (client *Client) newAppendStream(ctx context.Context, bucket, key string, o
 		return nil, err
 	}
 	stream.durable = stream.end
+	stream.firstOffset = stream.end
 	return stream, nil
 }
 
@@ -223,6 +226,10 @@ func (stream *appendStream) sendQueued() {
 		stream.mutex.Unlock()
 		options := &PutOptions{Headers: stream.headers}
 		object, err := stream.client.appendAsWriter(context.Background(), stream.writerID, stream.bucket, stream.key, offset, records, options)
+		// Below level 6, an existing object rejects even the metadata that this stream has given it.
+		if hasCode(err, "InvalidRequest") && offset > stream.firstOffset && removeMetadata(stream.headers) {
+			object, err = stream.client.appendAsWriter(context.Background(), stream.writerID, stream.bucket, stream.key, offset, records, options)
+		}
 		stream.mutex.Lock()
 		if err != nil {
 			stream.failure = err
@@ -230,12 +237,18 @@ func (stream *appendStream) sendQueued() {
 			return
 		}
 		stream.durable = object.Size
-		for name := range stream.headers {
-			if !strings.HasPrefix(name, "x-amz-server-side-encryption") {
-				delete(stream.headers, name)
-			}
+	}
+}
+
+// removeMetadata reports whether there was any user metadata.
+func removeMetadata(headers map[string]string) bool {
+	count := len(headers)
+	for name := range headers {
+		if strings.HasPrefix(name, "x-amz-meta-") {
+			delete(headers, name)
 		}
 	}
+	return len(headers) < count
 }
 
 func (stream *appendStream) endOffset() int64 {

@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 import opendal
 from boto3.s3.transfer import TransferConfig
 from s3_clients import crc32, expect_error, expect_status, main, multipart, noise
-from s3_encryption import MODES, remove
+from s3_encryption import MODES, PLAIN, S3, remove
 
 CHECKS = []
 OFFSET = "x-amz-write-offset-bytes"
@@ -125,10 +125,29 @@ def encryption_must_be_the_objects(w):
     data = noise(70_000)
     for mode in MODES:
         append(w, 0, data, mode.name, **mode.write)
-        for other in (other for other in MODES if other is not mode):
+        for other in (other for other in MODES if other is not mode and (mode, other) != (S3, PLAIN)):
             rejected(w, 400, "EncryptionTypeMismatch", len(data), b"x", mode.name, **other.write)
         mode.told(append(w, len(data), b"end", mode.name, **mode.write))
         assert w.get(mode.name, **mode.read) == data + b"end"
+    S3.told(append(w, len(data) + 3, b" without a header", S3.name))
+    assert w.get(S3.name) == data + b"end without a header"
+    assert not append(w, 0, b"x", "kms", ServerSideEncryption="aws:kms").get("BucketKeyEnabled")
+    rejected(w, 400, "EncryptionTypeMismatch", 1, b"x", "kms", ServerSideEncryption="aws:kms", BucketKeyEnabled=True)
+
+
+@check
+def a_retry_outlasts_changes_of_the_bucket(w):
+    def write(key, body):
+        expect_status(w.raw("PUT", f"/{w.bucket}/{key}", {OFFSET: "0", "x-tenfour-writer-id": "1" * 32}, body), 200)
+
+    write("empty", b""), write("empty", b""), write("log", b"abc")
+    rule = {"ApplyServerSideEncryptionByDefault": {"SSEAlgorithm": "AES256"}}
+    w.s3.put_bucket_encryption(Bucket=w.bucket, ServerSideEncryptionConfiguration={"Rules": [rule]})
+    write("empty", b""), write("log", b"abc")
+    rejected(w, 400, "EncryptionTypeMismatch", 3, b"x")
+    w.s3.put_bucket_versioning(Bucket=w.bucket, VersioningConfiguration={"Status": "Enabled"})
+    write("empty", b""), write("log", b"abc")
+    assert w.get("log") == b"abc"
 
 
 @check

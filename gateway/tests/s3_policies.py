@@ -321,5 +321,49 @@ def a_missing_key_is_reported_within_the_prefix_that_may_be_listed(w):
     denied(lambda: read(s3, b, f"other/{missing}"))
 
 
+@check
+def an_append_never_gets_another_acl_than_it_names(w):
+    b = bucket(w, w.alice, public=True)
+    w.alice.delete_bucket_ownership_controls(Bucket=b)
+    w.alice.put_bucket_policy(Bucket=b, Policy=policy(may(BOB[0], "s3:PutObject", f"{b}/*")))
+
+    def append(s3, key, offset, **options):
+        return s3.put_object(Bucket=b, Key=key, Body=b"x", WriteOffsetBytes=offset, **options)
+
+    append(w.alice, "shared", 0, ACL="authenticated-read")
+    append(w.bob, "bobs", 0)
+    for key in ("shared", "bobs"):
+        for acl in ("private", "bucket-owner-full-control"):
+            expect_error("InvalidRequest", lambda: append(w.alice, key, 1, ACL=acl))
+    append(w.alice, "shared", 1, ACL="authenticated-read")
+    append(w.bob, "bobs", 1, ACL="private")
+    append(w.alice, "bobs", 2)
+    w.alice.put_object_acl(Bucket=b, Key="shared", ACL="private")
+    append(w.alice, "shared", 2, ACL="private")
+    w.alice.put_bucket_ownership_controls(Bucket=b, OwnershipControls={"Rules": [{"ObjectOwnership": "BucketOwnerEnforced"}]})
+    append(w.alice, "bobs", 3, ACL="bucket-owner-full-control")
+
+
+@check
+def a_user_who_may_only_append_cannot_replace(w):
+    b, offset = bucket(w, w.s3, "other"), "x-amz-write-offset-bytes"
+    _, s3 = w.member(allow("s3:GetObject"), allow("s3:PutObject", Condition={"Null": {f"s3:{offset}": "false"}}))
+    s3.put_object(Bucket=b, Key="log", Body=b"a", WriteOffsetBytes=0)
+    s3.put_object(Bucket=b, Key="log", Body=b"b", WriteOffsetBytes=1)
+    writes = [
+        lambda: s3.put_object(Bucket=b, Key="log", Body=b"x"),
+        lambda: s3.copy_object(Bucket=b, Key="log", CopySource=f"{b}/other"),
+        lambda: s3.create_multipart_upload(Bucket=b, Key="log"),
+    ]
+    for write in writes:
+        denied(write)
+    expect_status(post(w, s3, b), 403)
+    # The header satisfies the condition only where it takes effect.
+    s3.meta.events.register("before-sign.s3", lambda request, **_: request.headers.add_header(offset, "0"))
+    for write, code in zip(writes, ("InvalidWriteOffset", "NotImplemented", "NotImplemented")):
+        expect_error(code, write)
+    assert read(w.s3, b, "log") == b"ab"
+
+
 if __name__ == "__main__":
     sys.exit(run_checks(CHECKS, __doc__, world=People))

@@ -301,6 +301,11 @@ impl KeyManager {
         Ok((data_key, encryption))
     }
 
+    /// False if nothing can be encrypted with SSE-S3 yet, whose key is created at its first use.
+    pub fn may_have_sse_s3_objects(&self, config: &Config) -> bool {
+        !self.services.is_empty() || Keyring::from_config(config).find(DEFAULT_KEY_ID).is_ok()
+    }
+
     /// Unwraps the data key of an existing object.
     pub async fn unwrap_data_key(
         &self,

@@ -5,16 +5,18 @@ use crate::rejection::Rejection;
 use crate::requester::{AccessRequest, LookupAuthorizer};
 pub use crate::transfer::AppendRequest;
 use crate::transfer::{AuthorizedBucket, ReadError, ReadRange};
-use crate::{Backend, GroupSelector, OpError};
+use crate::user_shares::UserShares;
+use crate::{Backend, GroupSelector, OpError, attributes, stored_acls};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
+use tenfour_metadata_client::api::index::ExplicitHeaders;
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
 use tenfour_types::append::{OFFSET_HEADER, WAIT_MS_MAX, WRITER_HEADER};
 use tenfour_types::level::APPEND_LEVEL;
-use tenfour_types::{ChecksumKind, Level, ObjectKey};
-use tokio::sync::Semaphore;
+use tenfour_types::{ChecksumKind, Headers, Level, ObjectKey};
 
 /// Each waiting read has a request open on the connection that also carries commits.
-static WAITING_READS: Semaphore = Semaphore::const_new(4096);
+static WAITING_READS: LazyLock<Arc<UserShares>> = LazyLock::new(|| UserShares::with_reserve(4096));
 
 impl AppendRequest {
     /// Parses the values of [`OFFSET_HEADER`] and [`WRITER_HEADER`]. Returns `None` for a plain PUT.
@@ -49,6 +51,14 @@ impl AppendRequest {
     }
 }
 
+/// Returns which attributes an append with these stored headers asks for by name.
+pub fn explicit_headers(headers: &Headers, bucket: &AuthorizedBucket) -> ExplicitHeaders {
+    ExplicitHeaders {
+        has_acl: attributes::has_acl_header(headers) && stored_acls::are_enabled(&bucket.settings),
+        has_storage_class: headers.get(attributes::STORAGE_CLASS_HEADER).is_some(),
+    }
+}
+
 /// Returns the reason if the cluster's level does not allow appends.
 pub fn check_level(level: Level) -> Result<(), String> {
     if level >= APPEND_LEVEL {
@@ -73,8 +83,8 @@ pub async fn wait_for_growth(
     // The length of the wait reveals the object's size.
     authorize_before_body(backend, access_request.clone(), Some(key), None).await?;
     let _permit = WAITING_READS
-        .try_acquire()
-        .map_err(|_| ReadError::Overloaded)?;
+        .try_acquire(access_request.requester().share_name(&backend.config()))
+        .ok_or(ReadError::Overloaded)?;
     let authorizer = LookupAuthorizer(access_request);
     // An object that has yet to be imported is missing from the metadata, but has bytes.
     if size == 0

@@ -99,6 +99,18 @@ pub fn set_owner_if_absent(headers: &mut Headers, owner_id: Option<&str>) {
     }
 }
 
+/// Records that the request names an ACL, even if that is the default one.
+pub fn mark_acl_as_explicit(headers: &mut Headers) {
+    if !has_acl_header(headers) {
+        let no_owner_or_grants = "[null,null]".to_owned();
+        headers.0.push((ACL_HEADER.to_owned(), no_owner_or_grants));
+    }
+}
+
+pub fn has_acl_header(headers: &Headers) -> bool {
+    headers.get(ACL_HEADER).is_some()
+}
+
 /// Records the encryption parameters of a new object.
 pub fn set_encryption_header(headers: &mut Headers, encryption: &Encryption) {
     let Encryption {

@@ -9,11 +9,12 @@ use crate::now_ms;
 use tenfour_access::policy::COPY_SOURCE_KEY;
 use tenfour_metadata_client::api::Precondition;
 use tenfour_outbound::percent::percent_decode;
+use tenfour_types::append::OFFSET_HEADER;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 /// Maps a header name to the condition key that receives the header's value.
-const HEADER_CONDITION_KEYS: [(&str, &str); 21] = [
+const HEADER_CONDITION_KEYS: [(&str, &str); 22] = [
     ("user-agent", "aws:UserAgent"),
     ("referer", "aws:Referer"),
     ("if-match", "s3:if-match"),
@@ -44,6 +45,7 @@ const HEADER_CONDITION_KEYS: [(&str, &str); 21] = [
         "x-amz-website-redirect-location",
         "s3:x-amz-website-redirect-location",
     ),
+    (OFFSET_HEADER, "s3:x-amz-write-offset-bytes"),
     (LOCK_MODE_HEADER, "s3:object-lock-mode"),
     (RETAIN_UNTIL_HEADER, "s3:object-lock-retain-until-date"),
     (LEGAL_HOLD_HEADER, "s3:object-lock-legal-hold"),

@@ -395,8 +395,9 @@ impl SessionContext {
         let key = object_key(key)?;
         let backend = &*self.server.backend;
         let write_encryption = match append_request {
-            Some(_) => {
-                WriteEncryption::for_append(backend, access, &key, requested_encryption).await?
+            Some(request) => {
+                WriteEncryption::for_append(backend, access, &key, request, requested_encryption)
+                    .await?
             }
             None => WriteEncryption::new(backend, access, requested_encryption).await?,
         };

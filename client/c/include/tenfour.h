@@ -313,8 +313,8 @@ void tenfour_handle_free(tenfour_handle *handle);
  * creates a missing object. Retries never duplicate data. These calls need host memory, and a bucket without versioning.
  */
 
-/* Appends up to 5 GiB. On success, the data is durable and visible, and `(*object)->size` is the next offset. Headers describe a new object, but pass
- * encryption headers with every append. `object` may be NULL. */
+/* Appends up to 5 GiB. On success, the data is durable and visible, and `(*object)->size` is the next offset. Headers describe a new object, and an
+ * existing one rejects those that differ from its own. Pass SSE-KMS and SSE-C headers with every append. `object` may be NULL. */
 TENFOUR_RESULT tenfour_error *tenfour_append_object(tenfour_client *client, const char *bucket, const char *key, uint64_t offset, const void *data,
                                                     size_t size, const tenfour_put_options *options, tenfour_object **object, tenfour_call *call);
 /* Reads up to `size` bytes from `offset` on, waiting for there to be any. `*count` is 0 only after `timeout_ms`; a negative timeout waits indefinitely.

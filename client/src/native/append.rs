@@ -31,7 +31,7 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, sleep};
 
 const QUEUE_BYTES_MAX: usize = 1 << 30;
-const ENCRYPTION_HEADER_PREFIX: &str = "x-amz-server-side-encryption";
+const USER_METADATA_PREFIX: &str = "x-amz-meta-";
 /// Size of the buffer that a read holds while it waits. A longer backlog takes a second request.
 const WAITING_BUFFER_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of bytes that one `read_beyond` returns.
@@ -59,9 +59,8 @@ pub struct AppenderOptions {
     /// The offset of the first record, which must be the object's size when that record is stored.
     /// By default, a HEAD request finds the size, and a missing object counts as empty.
     pub offset: Option<u64>,
-    /// As in [`PutOptions::headers`]. Encryption headers go with every request, and the others only
-    /// with the first. An existing object rejects `x-amz-meta-*`, and headers that differ from its
-    /// own.
+    /// As in [`PutOptions::headers`]. They go with every request. An existing object rejects those
+    /// that differ from its own.
     pub headers: Headers,
     /// How many bytes may be queued behind the request in flight: 1 to 1 GiB, and 4 MiB by default.
     /// A larger record is accepted once the queue is empty.
@@ -508,17 +507,26 @@ impl RecordSender {
             headers,
             ..PutOptions::default()
         };
+        let first_offset = offset;
         while let Some(records) = self.stream.take_records().await {
             let body = self.to_body(records);
-            offset = self
-                .client
-                .append_as_writer(writer_id, bucket, key, offset, &body, &options)
-                .await?
-                .size;
+            offset = loop {
+                let result = self
+                    .client
+                    .append_as_writer(writer_id, bucket, key, offset, &body, &options)
+                    .await;
+                // Below level 6, an existing object rejects even the metadata that this stream has
+                // given it.
+                let is_rejected = result
+                    .as_ref()
+                    .is_err_and(|error| error.code() == Some("InvalidRequest"));
+                if !(is_rejected && offset > first_offset && remove_metadata(&mut options.headers))
+                {
+                    break result?.size;
+                }
+            };
             self.progress_tx
                 .send_modify(|progress| progress.durable_offset = offset);
-            let headers = &mut options.headers.0;
-            headers.retain(|(name, _)| name.starts_with(ENCRYPTION_HEADER_PREFIX));
         }
         Ok(())
     }
@@ -540,6 +548,15 @@ impl Drop for RecordSender {
         self.stream.close_queue();
         self.stream.lock_queue().bytes = Vec::new();
     }
+}
+
+/// Returns whether there was any user metadata.
+fn remove_metadata(headers: &mut Headers) -> bool {
+    let header_count = headers.0.len();
+    headers
+        .0
+        .retain(|(name, _)| !name.to_ascii_lowercase().starts_with(USER_METADATA_PREFIX));
+    headers.0.len() < header_count
 }
 
 fn end_of_record(offset: u64, record: &[u8]) -> Result<u64, Error> {

@@ -2,10 +2,12 @@
 //! cluster.
 
 use crate::native_cluster::buffer_from_bytes;
+use crate::support::client::TestRequest;
 use crate::support::front::spawn_http_server;
 use crate::support::harness::{Cluster, pseudo_random_bytes};
 use crate::support::rdma_front::{RawClient, RdmaTestServer, retry_until};
 use futures::future::join_all;
+use serde_json::json;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
@@ -18,9 +20,10 @@ use tenfour_client::native::{
 use tenfour_encryption::DataKey;
 use tenfour_gateway::Gateway;
 use tenfour_kms::master::MasterKeys;
+use tenfour_metadata_client::api::{ClusterCommand, User};
 use tenfour_rdma::Provider;
 use tenfour_types::append::{OFFSET_HEADER, WAIT_MS_MAX, WRITER_HEADER};
-use tenfour_types::level::APPEND_LEVEL;
+use tenfour_types::level::STRICT_APPEND_LEVEL;
 use tenfour_types::native::request::RequestOptions;
 use tenfour_types::native::{Operation, Read, Request, Response, ToClient, ToGateway};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -30,6 +33,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 const ROOT: (&str, &str) = ("root", "secret");
+const WRITER: (&str, &str) = ("writer", "writers-secret");
 const BUCKET: &str = "bucket";
 const LONG_WAIT: Duration = Duration::from_secs(120);
 const SHORT_WAIT: Duration = Duration::from_millis(50);
@@ -46,7 +50,7 @@ async fn sdk_appends_and_follows_over_every_transport() {
     for gateway in [&gateway, &other_gateway] {
         gateway
             .metadata()
-            .require_level(APPEND_LEVEL)
+            .require_level(STRICT_APPEND_LEVEL)
             .await
             .unwrap();
     }
@@ -58,6 +62,14 @@ async fn sdk_appends_and_follows_over_every_transport() {
     let http = connect_over_http(http_address).await;
     let other = other_server.connect_client(Provider::Shm, ROOT).await;
 
+    add_append_only_user(&cluster, http_address).await;
+    let mut config = ClientConfig::new(WRITER.0, WRITER.1);
+    config.fallback_http = Some(format!("http://{http_address}"));
+    let writer = Client::connect(config).await.unwrap();
+    append_only_user_meets_its_conditions(&writer, "guarded/http").await;
+    let writer = server.connect_client(Provider::Shm, WRITER).await;
+    append_only_user_meets_its_conditions(&writer, "guarded/shm").await;
+
     for client in [&shm, &tcp, &http] {
         let transport = client.transport().await.unwrap();
         eprintln!("over {transport}");
@@ -66,6 +78,14 @@ async fn sdk_appends_and_follows_over_every_transport() {
         follower_sees_records_in_order(client, &key("plain"), header("x-amz-meta-a", "b")).await;
         let sse = header("x-amz-server-side-encryption", "AES256");
         follower_sees_records_in_order(client, &key("encrypted"), sse).await;
+        append(client, &key("encrypted"), 200_000, b"no header")
+            .await
+            .unwrap();
+        assert!(
+            read_all(client, &key("encrypted"))
+                .await
+                .ends_with(b"no header")
+        );
         new_writer_fences_the_old_one(client, &other, &key("fenced")).await;
         waiting_read_times_out_or_reports_truncation(client, &key("short")).await;
         other_calls_reject_append_headers(client, &key("headers")).await;
@@ -226,6 +246,60 @@ async fn follower_sees_records_in_order(client: &Client, key: &str, headers: Hea
     for (name, value) in &options.headers.0 {
         assert_eq!(head.object.headers.get(name), Some(value.as_str()));
     }
+}
+
+/// Every request of [`WRITER`] must also name a storage class.
+async fn add_append_only_user(cluster: &Cluster, http_address: SocketAddr) {
+    let user = User {
+        access_key: WRITER.0.into(),
+        secret_key: WRITER.1.into(),
+        display_name: WRITER.0.into(),
+        enabled: true,
+        root: false,
+    };
+    cluster
+        .run_cluster_command(ClusterCommand::PutUser { user })
+        .await;
+    let principal = json!({"AWS": "arn:aws:iam::000000000000:user/writer"});
+    let resources = ["arn:aws:s3:::bucket", "arn:aws:s3:::bucket/*"];
+    let policy = json!({"Version": "2012-10-17", "Statement": [
+        {"Effect": "Allow", "Principal": principal, "Action": ["s3:GetObject", "s3:ListBucket"], "Resource": resources},
+        {"Effect": "Allow", "Principal": principal, "Action": "s3:PutObject", "Resource": resources[1],
+         "Condition": {"Null": {"s3:x-amz-write-offset-bytes": "false", "s3:x-amz-storage-class": "false"}}},
+    ]});
+    let request = TestRequest::new("PUT", "/bucket?policy", ROOT).body(policy.to_string());
+    let response = request.send(http_address).await;
+    assert!(response.status.is_success(), "{}", response.text());
+}
+
+async fn append_only_user_meets_its_conditions(client: &Client, key: &str) {
+    let mut headers = header("x-amz-storage-class", "STANDARD_IA");
+    headers.0.extend(header("x-amz-meta-a", "b").0);
+    let options = AppenderOptions {
+        headers,
+        ..AppenderOptions::default()
+    };
+    for _ in 0..2 {
+        let appender = client.appender(BUCKET, key, &options).await.unwrap();
+        for record in [b"a", b"b"] {
+            appender.append(record).await.unwrap();
+            appender.flush().await.unwrap();
+        }
+    }
+    let body = buffer_from_bytes(client, b"x").await;
+    let mut options = PutOptions {
+        headers: options.headers,
+        ..PutOptions::default()
+    };
+    let result = client.put_object(BUCKET, key, &body, &options);
+    assert_eq!(code(result.await), "AccessDenied");
+    let result = client.create_upload(BUCKET, key, &options.headers, None);
+    assert_eq!(code(result.await), "AccessDenied");
+    assert_eq!(code(append(client, key, 4, b"x").await), "AccessDenied");
+    options.headers = header("x-amz-storage-class", "STANDARD");
+    let result = client.append_object(BUCKET, key, 4, &body, &options);
+    assert_eq!(code(result.await), "InvalidRequest");
+    assert_eq!(read_all(client, key).await, b"abab");
 }
 
 async fn new_writer_fences_the_old_one(client: &Client, other: &Client, key: &str) {

@@ -220,6 +220,10 @@ impl KeyServices {
         })
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Tests each configured key by asking its service to generate a key and then to unwrap it.
     /// Returns a label and a result for each key. The label names the service URL and the key id. A
     /// successful result holds the elapsed time.

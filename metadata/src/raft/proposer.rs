@@ -201,6 +201,7 @@ fn adds_rows(command: &IndexCommand) -> bool {
             | IndexCommand::Restripe { .. }
             | IndexCommand::Encrypt { .. }
             | IndexCommand::Append { .. }
+            | IndexCommand::StrictAppend { .. }
     )
 }
 

@@ -1225,7 +1225,7 @@ mod tests {
                 parts: Some(2),
                 ..etag(7)
             },
-            Body::Extents(Vec::new()),
+            Body::Chunks,
         );
         let IndexCommand::PutPart { part, stripes, .. } =
             put_part_command(manifest_version, "k", UploadId(manifest_version), 3, 9)

@@ -49,7 +49,9 @@ impl ImportPrerequisite {
                 Precondition::Absent => Some(Self::AbsentAtSource),
                 _ => Some(Self::ImportedVersion(None)),
             },
-            IndexCommand::Append { .. } => Some(Self::ImportedVersion(None)),
+            IndexCommand::Append { .. } | IndexCommand::StrictAppend { .. } => {
+                Some(Self::ImportedVersion(None))
+            }
             IndexCommand::ChangeAttributes {
                 version, change, ..
             } => match change {

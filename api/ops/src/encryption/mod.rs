@@ -26,7 +26,7 @@ use crate::attributes;
 use crate::rejection::Rejection;
 use crate::requester::AccessRequest;
 use crate::transfer::{
-    AccessError, Authorize, AuthorizedBucket, ObjectSource, OpenObject, PutResult,
+    AccessError, AppendRequest, Authorize, AuthorizedBucket, ObjectSource, OpenObject, PutResult,
     WriteDestination, WriteError,
 };
 use crate::{Backend, GroupSelector, OpError};
@@ -94,19 +94,29 @@ impl WriteEncryption {
     }
 
     /// Like `new`, but continues with the data key of the object, if it exists and is encrypted.
-    /// The commit checks again that this is the object's key.
+    /// The commit checks again that this is the object's key. An append that asks for no encryption
+    /// may continue an SSE-S3 object, as at Amazon, where SSE-S3 is the default.
     #[inline(never)]
     pub fn for_append<'a>(
         backend: &'a dyn Backend,
         access_request: &'a AccessRequest,
         key: &'a ObjectKey,
+        append_request: AppendRequest,
         encryption_request: Option<EncryptionRequest>,
     ) -> BoxFuture<'a, Result<Self, OpError>> {
         Box::pin(async move {
+            let needs_bucket_key = matches!(
+                encryption_request,
+                Some(EncryptionRequest::SseKms {
+                    is_bucket_key_enabled: true,
+                    ..
+                })
+            );
             let for_new_object = Self::new(backend, access_request, encryption_request).await?;
-            let Some(requested) = for_new_object.encryption_params() else {
+            let requested = for_new_object.encryption_params();
+            if requested.is_none() && !backend.keys().may_have_sse_s3_objects(&backend.config()) {
                 return Ok(for_new_object);
-            };
+            }
             let build_query = |bucket: &AuthorizedBucket| IndexQuery::Object {
                 bucket: bucket.id,
                 key: key.clone(),
@@ -119,12 +129,24 @@ impl WriteEncryption {
                 return Ok(for_new_object);
             };
             let mismatch = || OpError::Write(AppendRejection::EncryptionMismatch.into());
-            let stored = object.attributes.encryption.filter(|stored| {
-                stored.kind == requested.kind
-                    && (stored.kind != EncryptionKind::Kms || stored.key_id == requested.key_id)
-                    && (requested.context.is_none() || stored.context == requested.context)
-            });
-            let stored = *stored.ok_or_else(mismatch)?;
+            // The bucket's default may have changed since the original append.
+            let size = object.manifest.size;
+            let may_be_retry = append_request.writer.is_some()
+                && (append_request.offset < size
+                    || (size == 0 && object.attributes.encryption.is_none()));
+            let stored = match (requested, object.attributes.encryption) {
+                (None, None) => return Ok(for_new_object),
+                (None, Some(stored)) if stored.kind == EncryptionKind::S3 => *stored,
+                (Some(requested), Some(stored))
+                    if has_same_key(requested, &stored)
+                        && (stored.bucket_key || !needs_bucket_key) =>
+                {
+                    *stored
+                }
+                // The commit recognizes the retry, or rejects the append.
+                _ if may_be_retry => return Ok(for_new_object),
+                _ => return Err(mismatch()),
+            };
             let key_authorization = KeyAuthorization::authorize(
                 backend,
                 access_request,
@@ -413,6 +435,14 @@ impl WriteEncryption {
             }
         })
     }
+}
+
+/// Whether both name the same wrapping key and context. SSE-C keys can only be compared by
+/// unwrapping.
+fn has_same_key(requested: &Encryption, stored: &Encryption) -> bool {
+    stored.kind == requested.kind
+        && (stored.kind != EncryptionKind::Kms || stored.key_id == requested.key_id)
+        && (requested.context.is_none() || stored.context == requested.context)
 }
 
 /// Fails if the bucket's default encryption rule blocks SSE-C writes. Otherwise, returns that rule,

@@ -11,7 +11,7 @@ use crate::body::expected::{ExpectedDigests, reject_transient_checksums};
 use crate::errors::{self, HandlerResult, Rejection};
 use crate::query::percent_encode;
 use crate::request::auth::parse_bucket_name;
-use crate::request::headers::{extract_stored_headers, joined_header_values};
+use crate::request::headers::{extract_stored_headers, joined_header_values, requested_acl};
 use crate::request::normalize::canonical_headers;
 use crate::response::headers;
 use crate::response::xml::echo_if_valid_xml;
@@ -22,6 +22,7 @@ use s3s::dto::{
     ObjectIdentifier, PutObjectInput, PutObjectOutput,
 };
 use s3s::{S3ErrorCode, S3Request, S3Response};
+use tenfour_access::acl_request::RequestedAcl;
 use tenfour_metadata_client::api::Precondition;
 use tenfour_metadata_client::api::index::DeleteConditions;
 use tenfour_metadata_client::api::index::replication::ReplicationStatus;
@@ -59,9 +60,18 @@ impl Operations {
             self.parse_requested_encryption(&request.extensions, canonical_headers(&request))?;
         let key = translate::parse_key(&request.input.key)?;
         let append_request = parse_append_request(canonical_headers(&request))?;
-        let write_encryption = if append_request.is_some() {
-            WriteEncryption::for_append(&*self.backend, &access_request, &key, requested_encryption)
-                .await
+        let write_encryption = if let Some(append_request) = append_request {
+            if requested_acl(canonical_headers(&request))? != RequestedAcl::Unspecified {
+                attributes::mark_acl_as_explicit(&mut object_headers);
+            }
+            WriteEncryption::for_append(
+                &*self.backend,
+                &access_request,
+                &key,
+                append_request,
+                requested_encryption,
+            )
+            .await
         } else {
             WriteEncryption::new(&*self.backend, &access_request, requested_encryption).await
         }?;
@@ -392,8 +402,8 @@ impl Operations {
             })
         };
         let (put_result, source_version_id) = self
-            .copy_limiter
-            .copy_with_permit(
+            .copier
+            .copy(
                 &*self.backend,
                 &copy_source,
                 &write_access_request,

@@ -18,7 +18,8 @@ mod usage;
 mod versions;
 
 pub use append::{
-    Append, AppendRejection, CHUNKS_MAX, Chunk, MergedChunk, UnmergedObject, UnmergedPage,
+    Append, AppendRejection, CHUNKS_MAX, Chunk, ExplicitHeaders, MergedChunk, UnmergedObject,
+    UnmergedPage,
 };
 pub use crc::concat_crcs;
 pub use import::{
@@ -366,6 +367,14 @@ pub enum IndexCommand {
     /// Removes a batch of a cache bucket's expired objects and uploads, and of the objects beyond its
     /// quota. Sent by the group's leader.
     TrimCache { bucket: BucketId },
+    /// Replaces `Append` from level 6 on. It checks `explicit_headers` too, and a retry is also
+    /// recognized if the append was empty, or the object has since been encrypted or versioned.
+    StrictAppend {
+        bucket: BucketId,
+        key: ObjectKey,
+        append: Box<Append>,
+        explicit_headers: ExplicitHeaders,
+    },
 }
 
 /// An encrypted copy of a version's data. Its shards are durable, but no metadata refers to them

@@ -97,6 +97,7 @@ pub fn command_key(command: &IndexCommand) -> Option<(BucketId, &ObjectKey)> {
         | IndexCommand::PinVersion { bucket, key, .. }
         | IndexCommand::UnpinVersion { bucket, key, .. }
         | IndexCommand::Append { bucket, key, .. }
+        | IndexCommand::StrictAppend { bucket, key, .. }
         | IndexCommand::ReplaceChunks { bucket, key, .. }
         | IndexCommand::RecordMerge(UnmergedObject { bucket, key, .. })
         | IndexCommand::Repack { bucket, key, .. } => Some((*bucket, key)),

@@ -1,5 +1,5 @@
-//! Applies appends. Everything that depends on the existing object is checked here, so a gateway
-//! needs no lookup before it writes.
+//! Applies appends. Everything that depends on the existing object is checked here, so that no
+//! change can come between the check and the append.
 
 use super::chunks::{self, AppendState};
 use super::insertion::VersionInsertion;
@@ -13,7 +13,8 @@ use crate::state::keys::{self, tag, upload_tag};
 use crate::state::rows::{self, LeaseRow, ManifestHead, VersionRow};
 use crate::table::{Space, TableError, TableMut};
 use tenfour_metadata_client::api::index::{
-    Append, AppendRejection, Chunk, IndexRejection, IndexReply, IndexSuccess, Usage, concat_crcs,
+    Append, AppendRejection, Chunk, ExplicitHeaders, IndexRejection, IndexReply, IndexSuccess,
+    Usage, concat_crcs,
 };
 use tenfour_types::append::WRITERS_MAX;
 use tenfour_types::bugs::{Bug, is_planted};
@@ -26,28 +27,33 @@ use tenfour_types::{
 /// SDKs send these when the caller has named no content type.
 const DEFAULT_CONTENT_TYPES: [&str; 2] = ["application/octet-stream", "binary/octet-stream"];
 
+/// `strict` is `None` for the command `Append`, whose results must stay those of level 5.
 pub(super) fn append(
     txn: &mut ObjectGroupTxn<'_>,
     command_id: CommandId,
     lease_row: &LeaseRow,
     bucket_and_key @ (bucket, key): BucketAndKey<'_>,
     append: &Append,
+    strict: Option<ExplicitHeaders>,
 ) -> Result<IndexReply, TableError> {
     reject!(check_bucket_and_key(txn, bucket_and_key)?);
+    let row_key = keys::object(bucket, key.as_str());
+    let existing_row = VersionRow::get(txn.table, &row_key)?;
+    let mut state = match &existing_row {
+        Some(row) => AppendState::load(txn.table, row.manifest.version)?,
+        None => AppendState::default(),
+    };
+    let original_etag = original_etag(&state, append);
     let new_version = append.new_version.as_ref();
-    if new_version.is_some_and(|new_version| new_version.versioning != Versioning::Off) {
+    if new_version.is_some_and(|new_version| new_version.versioning != Versioning::Off)
+        && (strict.is_none() || original_etag.is_none())
+    {
         return Ok(Err(AppendRejection::VersionedBucket.into()));
     }
-    let row_key = keys::object(bucket, key.as_str());
-    let mut state = AppendState::default();
-    let row = if let Some(mut row) = VersionRow::get(txn.table, &row_key)? {
-        state = AppendState::load(txn.table, row.manifest.version)?;
-        let original = state.last_appends.iter().find(|[writer, digest, _]| {
-            Some(u128::from_be_bytes(*writer)) == append.writer && *digest == digest_of(append)
-        });
-        match original {
+    let row = if let Some(mut row) = existing_row {
+        match original_etag {
             Some(_) if is_planted(Bug::AppendDuplicated) => {}
-            Some([.., etag]) => return Ok(Ok(IndexSuccess::Appended(to_etag(*etag)))),
+            Some(etag) => return Ok(Ok(IndexSuccess::Appended(etag))),
             None if append.offset < row.manifest.size && is_planted(Bug::AppendLost) => {
                 return Ok(Ok(IndexSuccess::Appended(row.manifest.etag)));
             }
@@ -57,7 +63,7 @@ pub(super) fn append(
                     Some(&head),
                     &append.precondition
                 ));
-                reject!(check_against_object(append, &row).map_err(IndexRejection::from));
+                reject!(check_against_object(append, strict, &row).map_err(IndexRejection::from));
             }
         }
         reject!(extend(
@@ -73,10 +79,19 @@ pub(super) fn append(
         reject!(create(txn, command_id, lease_row, bucket_and_key, append)?)
     };
     row.put(txn.table, row_key)?;
-    if chunks::is_chunked(&row.manifest) {
+    state.survives_encryption |= strict.is_some();
+    if row.manifest.body == Body::Chunks || strict.is_some() {
         record_append(txn.table, bucket_and_key, append, &row, state)?;
     }
     Ok(Ok(IndexSuccess::Appended(row.manifest.etag)))
+}
+
+/// Returns the result of the original append, if `append` is a retry.
+fn original_etag(state: &AppendState, append: &Append) -> Option<ETag> {
+    let [.., etag] = state.last_appends.iter().find(|[writer, digest, _]| {
+        Some(u128::from_be_bytes(*writer)) == append.writer && *digest == digest_of(append)
+    })?;
+    Some(to_etag(*etag))
 }
 
 fn create(
@@ -105,7 +120,9 @@ fn create(
     )?);
     let mut row = VersionRow::get(txn.table, &keys::object(bucket, key.as_str()))?
         .ok_or_else(|| TableError::Corrupt("the row of a new object is missing".into()))?;
-    move_body_to_chunks(txn.table, bucket_and_key, &mut row.manifest)?;
+    if row.manifest.size > 0 {
+        move_body_to_chunks(txn.table, bucket_and_key, &mut row.manifest)?;
+    }
     Ok(Ok(row))
 }
 
@@ -121,7 +138,7 @@ fn extend(
     }: &mut VersionRow,
 ) -> Result<Result<(), IndexRejection>, TableError> {
     let Body::Extents(extents) = &append.manifest.body else {
-        return Ok(Err(malformed("an append must list extents, not parts")));
+        return Ok(Err(malformed("an append must list extents")));
     };
     reject!(versions::check_object_lock(txn, attributes, false)?);
     let added_bytes = append.manifest.size;
@@ -178,7 +195,11 @@ fn extend(
     Ok(Ok(()))
 }
 
-fn check_against_object(append: &Append, row: &VersionRow) -> Result<(), AppendRejection> {
+fn check_against_object(
+    append: &Append,
+    strict: Option<ExplicitHeaders>,
+    row: &VersionRow,
+) -> Result<(), AppendRejection> {
     let no_attributes = Attributes::default();
     let new_version = append.new_version.as_ref();
     let requested = new_version.map_or(&no_attributes, |new_version| &new_version.attributes);
@@ -198,6 +219,10 @@ fn check_against_object(append: &Append, row: &VersionRow) -> Result<(), AppendR
         (None, None) => {}
         (Some(used), Some(stored)) if used.data_key == stored.data_key => {}
         (Some(_), Some(_)) => return Err(AppendRejection::DataKeyChanged),
+        // SSE-S3 needs no header. The object was encrypted after the gateway's lookup.
+        (None, Some(stored)) if strict.is_some() && stored.kind == EncryptionKind::S3 => {
+            return Err(AppendRejection::DataKeyChanged);
+        }
         _ => return Err(AppendRejection::EncryptionMismatch),
     }
     if let Some(checksum) = row.manifest.checksums.first()
@@ -207,7 +232,7 @@ fn check_against_object(append: &Append, row: &VersionRow) -> Result<(), AppendR
     {
         return Err(AppendRejection::ChecksumMismatch(checksum.kind));
     }
-    match ineffective_header(append, requested, row) {
+    match ineffective_header(append, strict, requested, row) {
         Some(name) => Err(AppendRejection::ChangesMetadata(name.to_owned())),
         None => Ok(()),
     }
@@ -216,26 +241,34 @@ fn check_against_object(append: &Append, row: &VersionRow) -> Result<(), AppendR
 /// Returns a header of the request that would be ignored, since an append keeps the object's metadata.
 fn ineffective_header<'a>(
     append: &'a Append,
+    strict: Option<ExplicitHeaders>,
     requested: &Attributes,
     VersionRow {
         attributes,
         manifest,
     }: &VersionRow,
 ) -> Option<&'a str> {
+    // S3 rejects even unchanged user metadata. A stream, which has a writer id, repeats it.
+    let may_repeat_metadata = strict.is_some() && append.writer.is_some();
     for (name, value) in &append.manifest.headers.0 {
         let is_default = name == "content-type" && DEFAULT_CONTENT_TYPES.contains(&value.as_str());
         let is_unchanged = manifest.headers.get(name) == Some(value.as_str());
-        if name.starts_with("x-amz-meta-") || !(is_default || is_unchanged) {
+        if (name.starts_with("x-amz-meta-") && !may_repeat_metadata)
+            || !(is_default || is_unchanged)
+        {
             return Some(name);
         }
     }
+    let explicit = strict.unwrap_or_default();
     if !requested.tags.is_empty() && requested.tags != attributes.tags {
         Some("x-amz-tagging")
-    } else if requested.storage_class.is_some()
+    } else if (requested.storage_class.is_some() || explicit.has_storage_class)
         && requested.storage_class != attributes.storage_class
     {
         Some("x-amz-storage-class")
-    } else if requested.grants().is_some() && requested.grants() != attributes.grants() {
+    } else if (requested.grants().is_some() && requested.grants() != attributes.grants())
+        || (explicit.has_acl && requested.access != attributes.access)
+    {
         Some("an ACL")
     } else {
         None
@@ -248,7 +281,9 @@ fn move_body_to_chunks(
     (bucket, key): BucketAndKey<'_>,
     manifest: &mut Manifest,
 ) -> Result<(), TableError> {
-    match std::mem::replace(&mut manifest.body, Body::Extents(Vec::new())) {
+    match std::mem::replace(&mut manifest.body, Body::Chunks) {
+        Body::Chunks => {}
+        Body::Omitted => return Err(super::omitted_body()),
         Body::Extents(extents) => {
             let crc = concat_crcs([(manifest.size, manifest.checksums.first())]);
             chunks::put(table, manifest.version, 0, extents, crc)?;
@@ -302,7 +337,9 @@ fn record_append(
     }
     // Merging would need the client's key.
     let encryption = attributes.encryption.as_deref();
-    if encryption.is_none_or(|encryption| encryption.kind != EncryptionKind::Customer) {
+    if manifest.size > 0
+        && encryption.is_none_or(|encryption| encryption.kind != EncryptionKind::Customer)
+    {
         if state.new_append_count == 0 {
             let row_key = keys::state_of_version(tag::UNMERGED, manifest.version);
             rows::put(table, Space::State, row_key, &bucket_and_key)?;

@@ -1,6 +1,6 @@
 //! The rows of objects that have been appended to.
 //!
-//! Such an object's manifest has a size but no extents. Its chunks are keyed by the manifest's
+//! Such an object's body is `Body::Chunks`. Its chunks are keyed by the manifest's
 //! `version`, which appends do not change, and by their end offset, so one seek finds any byte.
 //!
 //! Invariant: the chunks are not empty, and cover the object without gaps. The bytes at an offset
@@ -12,7 +12,7 @@ use crate::state::rows;
 use crate::table::{ScanControl, Space, Table, TableError, TableMut};
 use serde::{Deserialize, Serialize};
 use tenfour_metadata_client::api::index::{CHUNKS_MAX, Chunk};
-use tenfour_types::{Body, Checksum, CommandId, Extent, Manifest};
+use tenfour_types::{Checksum, CommandId, Extent, Manifest};
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct ChunkRow {
@@ -29,6 +29,9 @@ pub(super) struct AppendState {
     /// Each recent writer's last append, newest first. Every append rewrites them, so they follow
     /// the row's other fields as raw bytes.
     pub(super) last_appends: Vec<LastAppend>,
+    /// Set by `StrictAppend`, and so only once no replica of an older release is left, which would
+    /// drop the state. Stored as one more byte after `last_appends`.
+    pub(super) survives_encryption: bool,
 }
 
 /// The writer's id, a hash of the append's offset, length and CRCs, and the ETag that it produced.
@@ -41,7 +44,8 @@ impl AppendState {
             return Ok(Self::default());
         };
         let (merged_below, new_append_count, bytes): (_, _, &[u8]) = rows::decode(&row)?;
-        if !bytes.len().is_multiple_of(size_of::<LastAppend>()) {
+        let flag_bytes = bytes.len() % size_of::<LastAppend>();
+        if flag_bytes > 1 {
             return Err(TableError::Corrupt(
                 "the list of an appended object's writers is truncated".into(),
             ));
@@ -50,6 +54,7 @@ impl AppendState {
             merged_below,
             new_append_count,
             last_appends: bytes.as_chunks().0.as_chunks().0.to_vec(),
+            survives_encryption: flag_bytes == 1,
         })
     }
 
@@ -59,16 +64,46 @@ impl AppendState {
         version: CommandId,
     ) -> Result<(), TableError> {
         let bytes = self.last_appends.as_flattened().as_flattened();
-        let mut row = rows::encode(&(self.merged_below, self.new_append_count, bytes.len()))?;
+        let length = bytes.len() + usize::from(self.survives_encryption);
+        let mut row = rows::encode(&(self.merged_below, self.new_append_count, length))?;
         row.extend_from_slice(bytes);
+        row.extend(self.survives_encryption.then_some(1_u8));
         let row_key = keys::state_of_version(tag::APPEND_STATE, version);
         table.put(Space::State, row_key, row);
         Ok(())
     }
 }
 
-pub(super) fn is_chunked(manifest: &Manifest) -> bool {
-    manifest.size > 0 && matches!(&manifest.body, Body::Extents(extents) if extents.is_empty())
+/// Gives an object's encrypted copy the writers of the plaintext, so that their retries are still
+/// recognized.
+pub(super) fn copy_writers(
+    table: &mut dyn TableMut,
+    plaintext_version: CommandId,
+    copy_version: CommandId,
+) -> Result<(), TableError> {
+    let state = AppendState::load(table, plaintext_version)?;
+    if !state.survives_encryption {
+        return Ok(());
+    }
+    let copied_state = AppendState {
+        merged_below: 0,
+        new_append_count: 0,
+        ..state
+    };
+    copied_state.save(table, copy_version)
+}
+
+/// Frees the [`AppendState`] of a replaced object that has no chunks. It has one if an empty append
+/// created it, or if it was encrypted after its last append.
+pub(super) fn free_state(table: &mut dyn TableMut, manifest: &Manifest) -> Result<(), TableError> {
+    // The ETag of an append ends in `-1`. This spares other objects the lookup.
+    if manifest.etag.parts == Some(1) {
+        let row_key = keys::state_of_version(tag::APPEND_STATE, manifest.version);
+        if table.get(Space::State, &row_key)?.is_some() {
+            table.remove(Space::State, &row_key);
+        }
+    }
+    Ok(())
 }
 
 /// Stores `extents` as the chunk at `offset`, unless there are none.

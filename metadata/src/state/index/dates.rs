@@ -58,7 +58,9 @@ pub(in crate::state) fn clamp_timestamps(
             deleted_ms: timestamp_ms,
             ..
         } => *timestamp_ms = cluster_time_ms,
-        IndexCommand::Append { append, .. } => append.manifest.modified_ms = cluster_time_ms,
+        IndexCommand::Append { append, .. } | IndexCommand::StrictAppend { append, .. } => {
+            append.manifest.modified_ms = cluster_time_ms;
+        }
         _ => {}
     }
     Cow::Owned(command)
@@ -82,7 +84,9 @@ fn timestamp_ms_of(command: &IndexCommand) -> Option<u64> {
             deleted_ms: timestamp_ms,
             ..
         } => Some(*timestamp_ms),
-        IndexCommand::Append { append, .. } => Some(append.manifest.modified_ms),
+        IndexCommand::Append { append, .. } | IndexCommand::StrictAppend { append, .. } => {
+            Some(append.manifest.modified_ms)
+        }
         _ => None,
     }
 }

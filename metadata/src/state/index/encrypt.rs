@@ -45,7 +45,7 @@ pub(super) fn switch_to_encrypted_copy(
         is_current,
     } = source_version;
     // Everything that can be rejected is checked before the first change.
-    let is_chunked = chunks::is_chunked(&old_row.manifest);
+    let is_chunked = old_row.manifest.body == Body::Chunks;
     let copied_bytes = match staged_parts {
         Some((_, parts)) => parts
             .iter()
@@ -85,7 +85,8 @@ pub(super) fn switch_to_encrypted_copy(
                 &encrypted_copy.stripes
             )?));
             match body {
-                Body::Extents(_) => Vec::new(),
+                Body::Extents(_) | Body::Chunks => Vec::new(),
+                Body::Omitted => return Err(super::omitted_body()),
                 Body::Parts { parts, .. } => {
                     reject!(group_extents_by_part(&encrypted_copy.extents, parts))
                 }
@@ -97,13 +98,15 @@ pub(super) fn switch_to_encrypted_copy(
     new_row.attributes.encryption = Some(Box::new(encrypted_copy.encryption.clone()));
     new_row.manifest.version = command_id;
     match &mut new_row.manifest.body {
-        Body::Extents(_) if staged_parts.is_some() => {
+        Body::Chunks if staged_parts.is_some() => {
             let mut offset = 0;
             for extents in extents_by_part {
                 offset = chunks::put(txn.table, command_id, offset, extents, None)?.end();
             }
         }
-        Body::Extents(extents) => extents.clone_from(&encrypted_copy.extents),
+        Body::Extents(_) | Body::Chunks | Body::Omitted => {
+            new_row.manifest.body = Body::Extents(encrypted_copy.extents.clone());
+        }
         // The old part rows are deleted with the old manifest, so store the new part rows under a
         // new upload id.
         Body::Parts { upload, parts } => {
@@ -125,6 +128,7 @@ pub(super) fn switch_to_encrypted_copy(
     if let Some(validated_stripes) = validated_stripes {
         validated_stripes.write(txn.table)?;
     }
+    chunks::copy_writers(txn.table, old_row.manifest.version, command_id)?;
     new_row.put(txn.table, new_row.row_key(bucket_and_key, is_current))?;
     versions::queue_version_release(txn, command_id, bucket_and_key, old_row)?;
     Ok(Ok(IndexSuccess::Done))

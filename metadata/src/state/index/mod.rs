@@ -505,7 +505,7 @@ fn apply_client_command(
                 {
                     Ok(Err(malformed("a delete marker cannot have data")))
                 }
-                Body::Extents(_) => object::put(
+                Body::Extents(_) | Body::Chunks | Body::Omitted => object::put(
                     txn,
                     command_id,
                     lease_row,
@@ -530,7 +530,20 @@ fn apply_client_command(
             bucket,
             key,
             append,
-        } => append::append(txn, command_id, lease_row, (*bucket, key), append),
+        } => append::append(txn, command_id, lease_row, (*bucket, key), append, None),
+        IndexCommand::StrictAppend {
+            bucket,
+            key,
+            append,
+            explicit_headers,
+        } => append::append(
+            txn,
+            command_id,
+            lease_row,
+            (*bucket, key),
+            append,
+            Some(*explicit_headers),
+        ),
         IndexCommand::ReplaceChunks { bucket, key, copy } => {
             merge::replace_chunks(txn, command_id, lease_row, (*bucket, key), copy)
         }
@@ -599,6 +612,10 @@ fn check_bucket_and_key(
     } else {
         Ok(())
     })
+}
+
+fn omitted_body() -> TableError {
+    TableError::Corrupt("a stored manifest does not locate its data".into())
 }
 
 fn malformed(reason: &str) -> IndexRejection {

@@ -228,10 +228,12 @@ pub(super) fn free_version(
         return Ok(None);
     }
     let resume_position = match &manifest.body {
-        Body::Extents(_) if chunks::is_chunked(&manifest) => {
-            (!chunks::free(txn.table, &manifest, row_budget)?).then_some(0)
+        Body::Omitted => return Err(super::omitted_body()),
+        Body::Chunks => (!chunks::free(txn.table, &manifest, row_budget)?).then_some(0),
+        Body::Extents(extents) => {
+            chunks::free_state(txn.table, &manifest)?;
+            free_extents(txn, extents, freed_count, row_budget)?
         }
-        Body::Extents(extents) => free_extents(txn, extents, freed_count, row_budget)?,
         Body::Parts { upload, parts } => {
             let part_numbers: Vec<u32> = parts.iter().map(|part| part.number).collect();
             let resume_position = free_parts(txn, *upload, &part_numbers, freed_count, row_budget)?;

@@ -286,11 +286,11 @@ fn trim_versions(
         }
         if let Body::Extents(extents) = &manifest.body
             && extents.len() <= INLINE_RELEASE_EXTENTS_MAX
-            && !chunks::is_chunked(&manifest)
         {
             for extent in extents {
                 stripes::release_extent(txn.table, extent)?;
             }
+            chunks::free_state(txn.table, &manifest)?;
             continue;
         }
         let manifest_version = manifest.version;

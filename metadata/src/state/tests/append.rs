@@ -11,13 +11,38 @@ use crate::state::rows::VersionRow;
 use crate::state::{Relocation, find_lost_data, is_usage_consistent, relocate_version};
 use crate::table::{ScanControl, Space, Table as _};
 use tenfour_metadata_client::api::index::{
-    Append, AppendRejection, Chunk, EventKind, Fence, IndexCommand, IndexQuery, IndexRejection,
-    IndexReply, IndexResponse, MergedChunk, NewVersion, Precondition, QuotaShare, UnmergedObject,
-    Usage,
+    Append, AppendRejection, Chunk, EncryptedCopy, EventKind, ExplicitHeaders, Fence, IndexCommand,
+    IndexQuery, IndexRejection, IndexReply, IndexResponse, MergedChunk, NewVersion, Precondition,
+    QuotaShare, UnmergedObject, Usage,
 };
-use tenfour_types::{Body, CommandId, Encryption, EncryptionKind, UploadId, VersionId, Versioning};
+use tenfour_types::{
+    Attributes, Body, CommandId, Encryption, EncryptionKind, UploadId, VersionId, VersionRef,
+    Versioning,
+};
 
 const WRONG_OFFSET: IndexReply = Err(IndexRejection::Append(AppendRejection::WrongOffset));
+
+fn by(writer: u128) -> impl FnOnce(&mut Append) {
+    move |append| append.writer = Some(writer)
+}
+
+fn with_attributes(attributes: &Attributes) -> impl FnOnce(&mut Append) {
+    |append| {
+        append.new_version = Some(NewVersion {
+            versioning: Versioning::Off,
+            attributes: attributes.clone(),
+            notification: None,
+            ..new_version_with_notification("hook", EventKind::Put)
+        });
+    }
+}
+
+fn changes_metadata(reply: &IndexReply) -> bool {
+    matches!(
+        reply,
+        Err(IndexRejection::Append(AppendRejection::ChangesMetadata(_)))
+    )
+}
 
 impl Replica {
     fn run_next(&mut self, build_command: impl FnOnce(CommandId) -> IndexCommand) -> IndexReply {
@@ -27,6 +52,19 @@ impl Replica {
 
     fn append_with(
         &mut self,
+        key_name: &str,
+        offset: u64,
+        size: u64,
+        change: impl FnOnce(&mut Append),
+    ) -> IndexReply {
+        let strict = Some(ExplicitHeaders::default());
+        self.run_append(strict, key_name, offset, size, change)
+    }
+
+    /// Sends the command of level 5 if `strict` is `None`.
+    fn run_append(
+        &mut self,
+        strict: Option<ExplicitHeaders>,
         key_name: &str,
         offset: u64,
         size: u64,
@@ -45,12 +83,40 @@ impl Replica {
                 crcs: Vec::new(),
             });
             change(&mut append);
-            IndexCommand::Append {
-                bucket: BUCKET,
-                key: key(key_name),
-                append,
+            match strict {
+                None => IndexCommand::Append {
+                    bucket: BUCKET,
+                    key: key(key_name),
+                    append,
+                },
+                Some(explicit_headers) => IndexCommand::StrictAppend {
+                    bucket: BUCKET,
+                    key: key(key_name),
+                    append,
+                    explicit_headers,
+                },
             }
         })
+    }
+
+    fn encrypt_log(&mut self) {
+        let (source_manifest_version, size) = self.object_version_and_size("log").unwrap();
+        let build_command = |command_id| {
+            let (stripes, extents) = stripes_with_extents(command_id, size);
+            IndexCommand::Encrypt {
+                bucket: BUCKET,
+                key: key("log"),
+                version: VersionRef::Null,
+                copy: EncryptedCopy {
+                    source_manifest_version,
+                    encryption: sse_s3(),
+                    extents,
+                    stripes,
+                },
+            }
+        };
+        self.run_next(build_command).unwrap();
+        self.drain_release_queue();
     }
 
     fn append(&mut self, offset: u64, size: u64) -> IndexReply {
@@ -128,7 +194,6 @@ fn appends_beyond_ten_thousand_write_no_more_than_the_second() {
 #[test]
 fn retry_is_recognized_after_other_appends_and_a_merge() {
     let mut replica = Replica::new();
-    let by = |writer| move |append: &mut Append| append.writer = Some(writer);
     let original = replica.append_with("log", 0, 5, by(1)).unwrap();
     assert_eq!(replica.append_with("log", 0, 5, by(2)), WRONG_OFFSET);
     for offset in 5..50 {
@@ -139,6 +204,113 @@ fn retry_is_recognized_after_other_appends_and_a_merge() {
     assert_eq!(replica.append_with("log", 0, 5, by(1)), Ok(original));
     assert_eq!(replica.append_with("log", 0, 6, by(1)), WRONG_OFFSET);
     assert_eq!(replica.object_version_and_size("log"), Some((version, 50)));
+}
+
+#[test]
+fn retry_is_recognized_after_an_empty_append_encryption_and_versioning() {
+    for size in [0, 7] {
+        let mut replica = Replica::new();
+        let original = replica.append_with("log", 0, size, by(1));
+        assert!(original.is_ok());
+        assert_eq!(replica.unmerged().is_empty(), size == 0);
+        assert_eq!(replica.append_with("log", 0, size, by(1)), original);
+        replica.encrypt_log();
+        assert_eq!(replica.append_with("log", 0, size, by(1)), original);
+        assert!(replica.append_with("log", 0, size, by(2)).is_err());
+        let versioned_by = |writer| {
+            move |append: &mut Append| {
+                append.writer = Some(writer);
+                append.new_version = Some(NewVersion {
+                    versioning: Versioning::Enabled,
+                    ..new_version_with_notification("hook", EventKind::Put)
+                });
+            }
+        };
+        assert_eq!(
+            replica.append_with("log", 0, size, versioned_by(1)),
+            original
+        );
+        assert_eq!(
+            replica.append_with("log", size, 1, versioned_by(1)),
+            Err(AppendRejection::VersionedBucket.into())
+        );
+        // The gateway has to look up the new data key.
+        assert_eq!(
+            replica.append(size, 1),
+            Err(AppendRejection::DataKeyChanged.into())
+        );
+        replica.run_next(|_| delete_command("log")).unwrap();
+        replica.assert_everything_is_freed();
+    }
+}
+
+#[test]
+fn level_5_appends_leave_no_rows_that_older_replicas_lack() {
+    for size in [0, 7] {
+        let mut replica = Replica::new();
+        replica.run_append(None, "log", 0, size, by(1)).unwrap();
+        replica.encrypt_log();
+        assert!(replica.run_append(None, "log", 0, size, by(1)).is_err());
+        assert_eq!(
+            replica.run_append(None, "log", size, 1, |_| {}),
+            Err(AppendRejection::EncryptionMismatch.into())
+        );
+    }
+}
+
+#[test]
+fn explicit_acl_and_storage_class_must_be_the_objects() {
+    let acl = |owner: Option<&str>, grants: Option<&str>| {
+        let mut attributes = Attributes::default();
+        attributes.set_access(owner.map(str::to_owned), grants.map(str::to_owned));
+        attributes
+    };
+    let candidates = [
+        acl(None, None),
+        acl(Some("bob"), None),
+        acl(None, Some("public")),
+        acl(Some("bob"), Some("public")),
+        Attributes {
+            storage_class: Some("STANDARD_IA".to_owned()),
+            ..Attributes::default()
+        },
+    ];
+    let strict = Some(ExplicitHeaders {
+        has_acl: true,
+        has_storage_class: true,
+    });
+    for stored in &candidates {
+        for requested in &candidates {
+            let mut replica = Replica::new();
+            replica
+                .append_with("log", 0, 1, with_attributes(stored))
+                .unwrap();
+            replica.append(1, 1).unwrap();
+            let reply = replica.run_append(strict, "log", 2, 1, with_attributes(requested));
+            if requested == stored {
+                reply.unwrap();
+            } else {
+                assert!(changes_metadata(&reply), "{requested:?} for {stored:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn only_a_writer_with_an_id_may_repeat_user_metadata() {
+    let mut replica = Replica::new();
+    let mut append = |strict, offset, writer, value: &str| {
+        replica.run_append(strict, "log", offset, 1, |append| {
+            append.writer = writer;
+            append.manifest.headers.0 = vec![("x-amz-meta-a".to_owned(), value.to_owned())];
+        })
+    };
+    let strict = Some(ExplicitHeaders::default());
+    append(strict, 0, Some(1), "one").unwrap();
+    assert!(changes_metadata(&append(strict, 1, None, "one")));
+    assert!(changes_metadata(&append(strict, 1, Some(1), "two")));
+    assert!(changes_metadata(&append(None, 1, Some(1), "one")));
+    append(strict, 1, Some(2), "one").unwrap();
 }
 
 #[test]
@@ -237,8 +409,10 @@ fn appends_count_against_the_quota_and_raise_events() {
 fn chunks_follow_their_object_in_a_split() {
     let mut parent = Replica::new();
     parent.backfill_usage(u32::MAX);
-    let key_name = &find_key_names(1, true)[0];
+    let key_names = find_key_names(2, true);
+    let key_name = &key_names[0];
     parent.append_with(key_name, 0, 4, |_| {}).unwrap();
+    parent.append_with(&key_names[1], 0, 0, by(1)).unwrap();
     let mut child = split_off_child(&mut parent, |parent| {
         parent.append_with(key_name, 4, 4, |_| {}).unwrap();
     });
@@ -251,7 +425,9 @@ fn chunks_follow_their_object_in_a_split() {
     parent.assert_everything_is_freed();
     child.append_with(key_name, 8, 4, |_| {}).unwrap();
     assert_eq!(child.object_version_and_size(key_name).unwrap().1, 12);
-    assert_eq!(child.usage(), Some(Usage::of_object(12)));
+    child.append_with(&key_names[1], 0, 0, by(1)).unwrap();
+    let usage = Usage::of_object(12).saturating_add(Usage::of_object(0));
+    assert_eq!(child.usage(), Some(usage));
 }
 
 impl Replica {
@@ -285,13 +461,17 @@ impl Replica {
 }
 
 fn mark_encrypted(row: &mut VersionRow) {
-    row.attributes.encryption = Some(Box::new(Encryption {
+    row.attributes.encryption = Some(Box::new(sse_s3()));
+}
+
+fn sse_s3() -> Encryption {
+    Encryption {
         kind: EncryptionKind::S3,
         data_key: vec![1],
         key_id: "default".to_owned(),
         context: None,
         bucket_key: false,
-    }));
+    }
 }
 
 #[test]

@@ -29,6 +29,15 @@ pub struct Append {
     pub crcs: Vec<Checksum>,
 }
 
+/// Headers whose default value looks like their absence in [`Append::new_version`]. An existing
+/// object must match those that the request has.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct ExplicitHeaders {
+    /// Covers the owner as well as the grants. False if the bucket has ACLs disabled.
+    pub has_acl: bool,
+    pub has_storage_class: bool,
+}
+
 /// Why an append was rejected. Mountpoint matches the starts of the messages of `EmptyBody` and
 /// `ChecksumMismatch`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, Error)]
