@@ -16,9 +16,8 @@
 //!
 //! While prefaulted memory is unused, large ranges are admitted on their first read.
 //!
-//!
-//! The cache does not use RDMA-registered memory, so that it never competes with requests for
-//! buffers. Cached data is copied once on its way to the client, as in any other read.
+//! The cache does not use the stripe pool, so that it never competes with requests for buffers. RDMA
+//! devices send large entries in place, and register each one's memory on its first hit.
 //!
 //! Invariants:
 //!
@@ -366,7 +365,7 @@ impl ReadCache {
             self.page_buffers
                 .trim(prefaulted_bytes.saturating_sub(used_bytes) as usize);
         }
-        let mut buffer = self.page_buffers.take(len);
+        let mut buffer = self.page_buffers.take(len).mark_for_repeated_sends();
         self.page_buffers
             .trim((self.capacity_bytes - used_bytes) as usize);
         let mut block_checksums = Vec::with_capacity(len.div_ceil(CRC_BLOCK_BYTES));

@@ -203,7 +203,7 @@ impl Gateway {
             (requested_range, &manifest.body),
             (ReadRange::Part(_), Body::Parts { .. })
         ) {
-            manifest.body = Body::Extents(Vec::new());
+            manifest.body = Body::Omitted;
         }
         let mut reader = ObjectReader {
             gateway: self.clone(),

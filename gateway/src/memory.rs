@@ -9,8 +9,8 @@
 //! A *reader* is a GET request. If its client pauses while other requests need memory, the data
 //! that it has read ahead is evicted ([`ReadaheadPool`]).
 //!
-//! Pool memory is *lent* when it is handed to a client connection without being copied.
-//! [`MemoryAllocator::try_lend`] limits the total amount that is lent.
+//! Pool memory is *lent* when it is handed to a client connection without being copied, to be
+//! sent or filled. The total amount that is lent is limited.
 //!
 //! A *record* is a shard with its header. When a shard write is redirected to another disk, the
 //! shard must be copied into a new record with a different header. The writing request already
@@ -32,7 +32,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tenfour_encryption::PACKAGE_PLAINTEXT_BYTES;
-use tenfour_rdma::{Buffer, Frozen, Pool};
+use tenfour_rdma::{Buffer, Frozen, Pool, SharedMemory};
 use tenfour_types::invariant;
 use tenfour_types::limits::SHARD_BYTES_MAX;
 use tenfour_types::record::RECORD_BYTES_MAX;
@@ -60,6 +60,8 @@ const SPARE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 pub(crate) struct MemoryAllocator {
     pool: Pool,
+    /// Lets the connections of RDMA clients use the pool.
+    shared_pool: SharedMemory,
     allocation_lock: FairLock,
     acquire_timeout: Duration,
     readahead_pool: Arc<ReadaheadPool>,
@@ -101,6 +103,7 @@ impl MemoryAllocator {
             .map(|package_count| BufferPool::new(package_count * PACKAGE_PLAINTEXT_BYTES));
         let allocation_lock = FairLock::new();
         Self {
+            shared_pool: pool.share(),
             pool,
             allocation_lock,
             acquire_timeout,
@@ -189,13 +192,27 @@ impl MemoryAllocator {
     /// Lends `data` to a client connection, and counts its length as lent until the returned
     /// buffer is dropped. Returns `None` if that would exceed the lending limit.
     pub(crate) fn try_lend(&self, data: &Bytes) -> Option<Bytes> {
-        let previously_lent_bytes = self.lent_bytes.fetch_add(data.len(), Ordering::Relaxed);
-        let lent_data = LentBytes {
+        Some(Bytes::from_owner(LentBytes {
+            _loan: self.try_start_loan(data.len())?,
             data: data.clone(),
+        }))
+    }
+
+    /// Like `try_lend`, for a part of a pool buffer that a client connection will fill. The loan is
+    /// counted with `whole_buffer_bytes`, because the part keeps the whole buffer allocated.
+    pub(crate) fn try_lend_part(&self, part: Buffer, whole_buffer_bytes: usize) -> Option<Buffer> {
+        let loan = self.try_start_loan(whole_buffer_bytes)?;
+        self.shared_pool.lend(part, loan)
+    }
+
+    fn try_start_loan(&self, bytes: usize) -> Option<Loan> {
+        let previously_lent_bytes = self.lent_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let loan = Loan {
+            bytes,
             total_lent_bytes: self.lent_bytes.clone(),
         };
-        (previously_lent_bytes + data.len() <= self.pool.capacity_bytes() / LENT_POOL_DIVISOR)
-            .then(|| Bytes::from_owner(lent_data))
+        (previously_lent_bytes + bytes <= self.pool.capacity_bytes() / LENT_POOL_DIVISOR)
+            .then_some(loan)
     }
 
     /// Takes one buffer of each length without waiting. Returns `None` if memory is short or other
@@ -258,10 +275,10 @@ impl MemoryAllocator {
     }
 }
 
-/// Data that is lent to a client connection. It counts toward `total_lent_bytes` until dropped.
+/// Data that is lent to a client connection.
 struct LentBytes {
     data: Bytes,
-    total_lent_bytes: Arc<AtomicUsize>,
+    _loan: Loan,
 }
 
 impl AsRef<[u8]> for LentBytes {
@@ -270,13 +287,19 @@ impl AsRef<[u8]> for LentBytes {
     }
 }
 
-impl Drop for LentBytes {
+/// Counts toward `total_lent_bytes` until dropped.
+struct Loan {
+    bytes: usize,
+    total_lent_bytes: Arc<AtomicUsize>,
+}
+
+impl Drop for Loan {
     fn drop(&mut self) {
         let previously_lent_bytes = self
             .total_lent_bytes
-            .fetch_sub(self.data.len(), Ordering::Relaxed);
+            .fetch_sub(self.bytes, Ordering::Relaxed);
         invariant!(
-            previously_lent_bytes >= self.data.len(),
+            previously_lent_bytes >= self.bytes,
             "returned bytes must have been counted as lent"
         );
     }

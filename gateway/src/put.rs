@@ -4,7 +4,8 @@
 //! A request uses memory for at most three stripes, regardless of object size. While stripe *n* is
 //! written to the nodes, *n* + 1 is encoded and *n* + 2 is received. A request that cannot get
 //! memory for more stripes handles one at a time. Slow clients get shorter stripes when memory is
-//! scarce ([`planner`]).
+//! scarce ([`planner`]). The data of RDMA clients is received straight into the stripe
+//! ([`in_place`]).
 //!
 //! Small objects take a separate path, [`small`], and share stripes. Encrypted objects are
 //! encrypted before they enter stripe memory ([`encrypted`]), so parity, nodes and repair see only
@@ -15,6 +16,7 @@
 
 mod append;
 mod encrypted;
+mod in_place;
 mod planner;
 mod rewrite;
 mod small;
@@ -58,6 +60,7 @@ use tenfour_ops::transfer::{
 };
 use tenfour_ops::transport::TransportSet;
 use tenfour_rdma::Buffer;
+use tenfour_types::level::{Level, STRICT_APPEND_LEVEL};
 use tenfour_types::limits::{PARTS_MAX, PUT_BYTES_MAX};
 use tenfour_types::{
     Body, BucketId, Checksum, CommandId, Extent, Manifest, MetaGroupId, StripeRow,
@@ -93,16 +96,18 @@ impl Gateway {
 
         let user_flow = self.state.shares.flow_for_request(authorizer);
         let mut append_body = None;
-        let source: &mut dyn ObjectSource = if let WriteDestination::Append { .. } = destination {
-            tenfour_ops::append::check_level(self.metadata().level())
-                .map_err(WriteError::InsufficientFeatureLevel)?;
-            if authorization.bucket.is_versioned() {
-                return Err(AppendRejection::VersionedBucket.into());
-            }
-            append_body.insert(AppendBody::new(source))
-        } else {
-            source
-        };
+        let source: &mut dyn ObjectSource =
+            if let WriteDestination::Append { request, .. } = &destination {
+                tenfour_ops::append::check_level(self.metadata().level())
+                    .map_err(WriteError::InsufficientFeatureLevel)?;
+                // With a writer id, this may be the retry of an append from before the versioning.
+                if authorization.bucket.is_versioned() && request.writer.is_none() {
+                    return Err(AppendRejection::VersionedBucket.into());
+                }
+                append_body.insert(AppendBody::new(source))
+            } else {
+                source
+            };
         let (body_summary, mut durable_data) = self
             .write_stripes(authorization.bucket.id, group_id, user_flow, source)
             .await?;
@@ -138,13 +143,14 @@ impl Gateway {
         let should_pack = source.is_size_exact() && arrival.should_pack;
         let mut small_object_turn = None;
         if should_pack {
+            source.prefetch(source.size() as usize).await?;
             let work = Work::Write(source.size());
             small_object_turn = Some(gateway_state.shares.take_turn(user_flow, work).await?);
         }
         if should_pack
             && let Some(mut small_object) = self
                 .packer
-                .reserve_object_buffer(source.size(), data_key.as_ref())
+                .reserve_object_buffer(user_flow.account, source.size(), data_key.as_ref())
                 .await?
         {
             small_object.is_in_cache_bucket = bucket_id.is_cache();
@@ -172,20 +178,29 @@ impl Gateway {
         let mut writes_in_flight = FuturesUnordered::new();
         let mut written_stripes = WrittenStripes::default();
         let mut planner = StripePlanner::new(source.size(), data_key.is_some());
+        let is_in_place = data_key.is_none() && source.receives_in_place();
         for stripe_number in 0.. {
-            // Wait for the first bytes before allocating, so that idle uploads hold no buffer.
-            drive_writes_during(
-                &mut writes_in_flight,
-                &mut written_stripes,
-                trace::with_span("receive", source.wait_for_data()),
-            )
-            .await??;
+            // Wait for the first bytes before allocating, so that idle uploads hold no buffer. Data
+            // that is received in place needs its buffer first.
+            if !is_in_place {
+                drive_writes_during(
+                    &mut writes_in_flight,
+                    &mut written_stripes,
+                    trace::with_span("receive", source.wait_for_data()),
+                )
+                .await??;
+            }
             planner.update_source_size(source.size());
+            planner.limit_to_turn(gateway_state.shares.write_turn_bytes(user_flow));
             let Some(geometry) =
                 planner.plan_next_stripe(&gateway_state.memory, || write_shape(gateway_state))
             else {
                 break;
             };
+            let prefetch_future =
+                source.prefetch(planner.object_bytes_fitting_in(geometry.data_bytes));
+            drive_writes_during(&mut writes_in_flight, &mut written_stripes, prefetch_future)
+                .await??;
             let turn = match small_object_turn.take() {
                 Some(turn) => turn,
                 None => {
@@ -215,6 +230,11 @@ impl Gateway {
             //    become garbage, since no manifest references them.
             let fill_future = async {
                 match &data_key {
+                    None if is_in_place => {
+                        planner
+                            .fill_in_place(gateway_state, user_flow, (buffers, geometry), source)
+                            .await
+                    }
                     None => {
                         planner
                             .fill_stripe(&gateway_state.memory, buffers, geometry, source)
@@ -308,6 +328,7 @@ impl Gateway {
                 &body_summary,
                 modified_ms,
                 &durable_data,
+                self.metadata().level(),
             )
         };
         let commit_result = self
@@ -595,6 +616,7 @@ fn build_commit_command(
     body_summary: &BodySummary,
     modified_ms: u64,
     durable_data: &DurableData,
+    level: Level,
 ) -> IndexCommand {
     let size = durable_data.size();
     let extents = durable_data.extents.clone();
@@ -623,7 +645,10 @@ fn build_commit_command(
                 headers,
                 body,
             };
-            if let WriteDestination::Append { request, .. } = destination {
+            if let WriteDestination::Append {
+                request, headers, ..
+            } = destination
+            {
                 let append = Box::new(Append {
                     offset: request.offset,
                     writer: request.writer,
@@ -634,10 +659,18 @@ fn build_commit_command(
                     checksum_kind: request.checksum_kind,
                     crcs: durable_data.crcs.clone(),
                 });
-                return IndexCommand::Append {
+                if level < STRICT_APPEND_LEVEL {
+                    return IndexCommand::Append {
+                        bucket: bucket.id,
+                        key,
+                        append,
+                    };
+                }
+                return IndexCommand::StrictAppend {
                     bucket: bucket.id,
                     key,
                     append,
+                    explicit_headers: tenfour_ops::append::explicit_headers(headers, bucket),
                 };
             }
             if let Some(version_identity) = VersionIdentity::from_headers(&manifest.headers) {

@@ -8,15 +8,19 @@
 //! the payload.
 //!
 //! Each stage consumes the previous one, so data cannot change after it has been checksummed. Data
-//! is copied only once, from the upload's body into the stripe's memory. Each shard has its own
-//! buffer, held until its node has accepted the shard. A hung node therefore ties up only one
-//! buffer per stripe.
+//! is copied into the stripe's memory once, or received there ([`lending`]).
+//!
+//! Each shard has its own buffer, held until its node has accepted the shard. A hung node therefore
+//! ties up only one buffer per stripe.
 //!
 //! A full stripe has ten data shards and four parity shards. A *shortened* stripe omits some data
 //! shards, and has no buffers for them. A parity shard's position in the list of buffers can
 //! therefore differ from its shard index.
 
 mod encoding;
+mod lending;
+
+pub(crate) use lending::LendingBuilder;
 
 use std::ops::Range;
 use tenfour_erasure::geometry::StripeGeometry;
@@ -89,6 +93,10 @@ pub(crate) enum StripeError {
     Codec(#[from] CodecError),
     #[error("internal error: a shard does not fit its buffer")]
     BufferTooSmall,
+    #[error(
+        "internal error: a client's connection did not return the stripe memory that it was lent"
+    )]
+    NotReturned,
 }
 
 fn copy_in_chunks(source: &[u8], destination: &mut [u8]) {

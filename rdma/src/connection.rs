@@ -188,13 +188,11 @@ impl Connection {
         adopted_memory: Option<&Arc<AdoptedMemory>>,
         granted_range: Remote,
     ) {
-        if let Some(memory) = adopted_memory
+        if let Some(counters) = adopted_memory.and_then(|memory| memory.counters())
             && self.provider() == Provider::Verbs
             && granted_range.bytes > 0
         {
-            memory
-                .counters()
-                .record_zero_copy_transfer(granted_range.bytes as usize);
+            counters.record_zero_copy_transfer(granted_range.bytes as usize);
         }
     }
 
@@ -234,6 +232,25 @@ impl Connection {
                 .link
                 .register_host_memory(source.adopted_memory())
                 .is_ok()
+    }
+
+    /// Like [`Connection::can_send_in_place`], but registers the memory on a blocking thread.
+    pub async fn prepare_to_send(&self, source: &Frozen) -> bool {
+        !self.needs_copy(source) && self.register_in_background(source.adopted_memory()).await
+    }
+
+    /// Whether `buffer` can be the destination of a READ or of a peer's WRITE. On `verbs`, registers
+    /// memory outside the pool on a blocking thread.
+    pub async fn prepare_to_receive(&self, buffer: &Buffer) -> bool {
+        self.pool().owns_buffer(buffer)
+            && self.register_in_background(buffer.adopted_memory()).await
+    }
+
+    async fn register_in_background(&self, adopted_memory: Option<&Arc<AdoptedMemory>>) -> bool {
+        match (&self.open_link.link, adopted_memory) {
+            (Link::Verbs(link), Some(memory)) => link.register_in_background(memory).await,
+            _ => true,
+        }
     }
 
     /// Whether `source` must be copied before this connection can send it. There are two reasons:
@@ -303,7 +320,8 @@ impl Connection {
     /// enough, and the bytes are in the peer's pool.
     ///
     /// The peer does not check the grant, and may have reused the memory. So trust the bytes only
-    /// once a later READ under the same grant has succeeded.
+    /// once READs under the same grant have succeeded at or before the range's start, and, after the
+    /// copy, at or beyond its end.
     pub fn copy_unchecked(&self, source: Remote, destination: &mut [u8]) -> bool {
         let Link::Shm(link) = &self.open_link.link else {
             return false;

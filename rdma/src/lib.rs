@@ -48,6 +48,7 @@ mod local;
 mod memory;
 pub mod notices;
 mod numa;
+mod paths;
 mod port;
 mod rails;
 mod sealed;
@@ -88,8 +89,9 @@ pub use handshake::unauthenticated_peers::{UnauthenticatedPeer, UnauthenticatedP
 pub use listener::{IncomingConnection, Listener};
 pub use memory::{
     AdoptedMemoryStats, Buffer, BufferParts, DeviceMemory, DeviceRegion, Export, ExportBuffer,
-    Frozen, HostMemory, HostRegion, LeaseError, Pool,
+    Frozen, HostMemory, HostRegion, LeaseError, Pool, SharedBox, SharedMemory,
 };
+pub use paths::{PathFault, PathHealth};
 pub use port::{PortKind, RdmaPort, list_ports};
 pub use rails::{host_id, sort_nearest_first, source_address_for};
 pub use selection::{Fabric, FabricConfigError, ListenEndpoint, all_and_optional_providers};
@@ -97,7 +99,7 @@ pub use tcp::{configure_socket, listen_on_tcp};
 pub use tenfour_types::Remote;
 pub use verbs::current_notices;
 pub use verbs::foreign::{
-    ExposedMemory, ForeignCompletion, ForeignDomain, ForeignPair, LocalDcTarget,
+    ExposedMemory, ForeignCompletion, ForeignDomain, ForeignPair, ForeignPorts, LocalDcTarget,
 };
 pub use wire::stream::{Opener, Sealer};
 pub use wire::{EncryptionOffer, PlainTextRejected};

@@ -187,6 +187,7 @@ impl GatewayCounters {
             ("direct_bytes", &self.direct_bytes),
             ("direct_fallback_bytes", &self.direct_fallback_bytes),
             ("direct_failures", &self.direct_chunk_failures),
+            ("rdma_copied_bytes", &self.requests.rdma_copied_bytes),
             ("cache_hits", &self.cache_hits),
             ("cache_hit_bytes", &self.cache_hit_bytes),
             ("cache_misses", &self.cache_misses),

@@ -17,6 +17,7 @@ use tenfour_metadata_client::api::index::{
     AppendRejection, EventKind, EventNotification, NewVersion,
 };
 use tenfour_metadata_client::api::{Bucket, Config, Precondition};
+use tenfour_rdma::Buffer;
 use tenfour_types::direct::{self, Chunk, DigestKind, DirectReadSupport};
 use tenfour_types::{
     Attributes, BucketName, Checksum, ChecksumKind, CommandId, ETag, Headers, LeaseId, Manifest,
@@ -248,8 +249,31 @@ pub trait ObjectSource: Send {
     async fn wait_for_data(&mut self) -> Result<(), SourceError> {
         Ok(())
     }
+    /// Announces that the next `_bytes` bytes will be read into one stripe, whose memory is not yet
+    /// allocated. A source that needs the gateway's memory itself must fetch them now.
+    async fn prefetch(&mut self, _bytes: usize) -> Result<(), SourceError> {
+        Ok(())
+    }
     /// Reads at least one byte into the buffer, or returns 0 at the end of the body.
     async fn read(&mut self, buffer: &mut [u8]) -> Result<usize, SourceError>;
+    /// Whether the source may accept [`ObjectSource::offer_buffer`]. Its size is then exact, and its
+    /// [`ObjectSource::wait_for_data`] requests data into memory of its own if no buffer is on offer.
+    fn receives_in_place(&self) -> bool {
+        false
+    }
+    /// Offers a buffer for the body's bytes from `offset` on. If the source declines, it drops the
+    /// buffer and returns false. A source that has already requested those bytes declines, and stops
+    /// reading ahead so that it can accept a later offer.
+    ///
+    /// The caller may abandon accepted buffers, and get their data with [`ObjectSource::read`].
+    async fn offer_buffer(&mut self, _offset: u64, _buffer: Buffer) -> bool {
+        false
+    }
+    /// Returns the next filled part of the accepted buffers, in order. The client can no longer
+    /// change it.
+    async fn receive_in_place(&mut self) -> Result<Buffer, SourceError> {
+        Err(SourceError::Truncated)
+    }
     /// Whether the MD5 must be computed even if the ETag does not use it.
     fn wants_md5(&self) -> bool {
         false

@@ -244,16 +244,16 @@ impl SessionContext {
         self.in_flight_requests.lock().remove(&request_id);
         let send_result = match final_write {
             Some((source, destination, permit)) => {
+                let is_private_buffer = permit.is_none() && !source.is_externally_owned();
                 match self
                     .sender
                     .write_then_send(source, destination, &reply)
                     .await
                 {
-                    // A buffer from the gateway's common pool counts against the user's memory
-                    // quota, so keep its permit until the WRITE completes. A shared-memory (`shm`)
-                    // client has its own pool, whose buffers need no permit.
-                    Ok(completion) if permit.is_some() => completion.await,
-                    Ok(_) => Ok(()),
+                    // Only a shared-memory (`shm`) client has a pool of its own. Any other memory is
+                    // limited, so keep the request and its permit until the WRITE completes.
+                    Ok(_) if is_private_buffer => Ok(()),
+                    Ok(completion) => completion.await,
                     Err(error) => Err(error),
                 }
             }

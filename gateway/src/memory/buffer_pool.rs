@@ -1,16 +1,65 @@
-//! A pool of ordinary (not RDMA-registered) buffers, for plaintext, cached pages and
-//! reconstructed shards. Buffers are reused because new memory must be faulted in and zeroed. That can
-//! cost half as much as the encryption itself.
+//! A pool of heap buffers, for plaintext, cached pages and reconstructed shards. Buffers are reused
+//! because new memory must be faulted in and zeroed. That can cost half as much as the encryption
+//! itself.
+//!
+//! Large buffers that are reused are shared with the connections of RDMA clients. A device registers
+//! such a buffer when it first sends from it.
 //!
 //! Invariant: a buffer exposes only the bytes that its current owner has marked as filled, because
 //! the rest may be another request's data.
 
 use parking_lot::Mutex;
 use std::collections::VecDeque;
+use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
+use tenfour_rdma::SharedBox;
 
 /// A dropped buffer is freed if the pool's idle buffers would exceed this size.
 const IDLE_BYTES_MAX: usize = 16 << 20;
+/// Smaller buffers are not worth a memory registration.
+const SHARED_BYTES_MIN: usize = 256 << 10;
+
+enum Storage {
+    Private(Box<[u8]>),
+    Shared(SharedBox),
+}
+
+impl Default for Storage {
+    fn default() -> Self {
+        Self::Private(Box::default())
+    }
+}
+
+impl Storage {
+    fn share_if_large(self) -> Self {
+        match self {
+            Self::Private(bytes) if bytes.len() >= SHARED_BYTES_MIN => {
+                Self::Shared(SharedBox::new(bytes))
+            }
+            storage => storage,
+        }
+    }
+}
+
+impl Deref for Storage {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        match self {
+            Self::Private(bytes) => bytes,
+            Self::Shared(bytes) => bytes,
+        }
+    }
+}
+
+impl DerefMut for Storage {
+    fn deref_mut(&mut self) -> &mut [u8] {
+        match self {
+            Self::Private(bytes) => bytes,
+            Self::Shared(bytes) => bytes,
+        }
+    }
+}
 
 /// A pool of equally sized buffers. Clones share the pool.
 #[derive(Clone)]
@@ -18,12 +67,12 @@ pub(crate) struct BufferPool {
     buffer_bytes: usize,
     /// Buffers are reused in LIFO order, since the most recently freed one is the most likely to be
     /// in the CPU cache.
-    idle_buffers: Arc<Mutex<VecDeque<Box<[u8]>>>>,
+    idle_buffers: Arc<Mutex<VecDeque<Storage>>>,
 }
 
 /// A buffer that returns to its pool when dropped.
 pub(crate) struct PooledBuffer {
-    storage: Box<[u8]>,
+    storage: Storage,
     filled_bytes: usize,
     pool: Option<BufferPool>,
     is_read_by_other_thread: bool,
@@ -53,15 +102,18 @@ impl BufferPool {
     /// Adds an idle buffer whose memory is resident.
     pub(crate) fn add_prefaulted(&self) {
         // Zeros would be allocated without touching the memory.
-        let storage = vec![1; self.buffer_bytes].into();
+        let storage = Storage::Private(vec![1; self.buffer_bytes].into());
         self.idle_buffers.lock().push_front(storage);
     }
 
     /// Frees the idle buffers beyond `bytes_max`.
     pub(crate) fn trim(&self, bytes_max: usize) {
-        self.idle_buffers
-            .lock()
-            .truncate(bytes_max / self.buffer_bytes);
+        let mut idle_buffers = self.idle_buffers.lock();
+        let kept_count = idle_buffers.len().min(bytes_max / self.buffer_bytes);
+        let surplus_buffers = idle_buffers.split_off(kept_count);
+        // Deregistering is slow, so unlock first.
+        drop(idle_buffers);
+        drop(surplus_buffers);
     }
 
     /// Returns an empty buffer with a capacity of at least `bytes`.
@@ -75,7 +127,10 @@ impl BufferPool {
         let idle_buffer = is_poolable
             .then(|| self.idle_buffers.lock().pop_back())
             .flatten();
-        let storage = idle_buffer.unwrap_or_else(|| vec![0; capacity].into());
+        let storage = match idle_buffer {
+            Some(storage) => storage.share_if_large(),
+            None => Storage::Private(vec![0; capacity].into()),
+        };
         PooledBuffer {
             storage,
             filled_bytes: 0,
@@ -97,6 +152,13 @@ impl PooledBuffer {
     /// Extends the filled part of the buffer by `bytes`.
     pub(crate) fn mark_filled(&mut self, bytes: usize) {
         self.filled_bytes = self.storage.len().min(self.filled_bytes + bytes);
+    }
+
+    /// Records that the buffer will be sent many times, which justifies a registration even if the
+    /// buffer is never reused.
+    pub(crate) fn mark_for_repeated_sends(mut self) -> Self {
+        self.storage = std::mem::take(&mut self.storage).share_if_large();
+        self
     }
 
     /// Records that another thread will read the buffer. The pool then reuses the buffer as late as

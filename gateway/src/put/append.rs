@@ -4,6 +4,7 @@
 use tenfour_encryption::DataKey;
 use tenfour_ops::checksum::{ALL_KINDS, MultiChecksumHasher, is_combinable};
 use tenfour_ops::transfer::{BodySummary, ComputedDigests, ObjectSource, SourceError};
+use tenfour_rdma::Buffer;
 use tenfour_types::Checksum;
 
 pub(super) struct AppendBody<'a> {
@@ -42,6 +43,20 @@ impl ObjectSource for AppendBody<'_> {
         let read_bytes = self.source.read(buffer).await?;
         self.hasher.update(&buffer[..read_bytes]);
         Ok(read_bytes)
+    }
+
+    fn receives_in_place(&self) -> bool {
+        self.source.receives_in_place()
+    }
+
+    async fn offer_buffer(&mut self, offset: u64, buffer: Buffer) -> bool {
+        self.source.offer_buffer(offset, buffer).await
+    }
+
+    async fn receive_in_place(&mut self) -> Result<Buffer, SourceError> {
+        let part = self.source.receive_in_place().await?;
+        self.hasher.update(&part);
+        Ok(part)
     }
 
     fn wants_md5(&self) -> bool {

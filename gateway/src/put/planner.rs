@@ -20,7 +20,7 @@ use tokio::time::{Instant, timeout};
 
 /// Minimum planned length of a stripe when memory is scarce, in bytes. A stripe of this length is
 /// never cut short.
-const SHORT_STRIPE_BYTES_MIN: usize = 256 << 10;
+pub(super) const SHORT_STRIPE_BYTES_MIN: usize = 256 << 10;
 /// Maximum number of stripes per request that are cut short. The limit is needed because the
 /// metadata rows of all the request's stripes must fit into one metadata command.
 const SHORT_STRIPES_MAX: usize = 256;
@@ -39,6 +39,8 @@ pub(super) struct StripePlanner {
     /// from the last stripe.
     bytes_per_grace_period: usize,
     short_stripe_count: usize,
+    /// Limits the next stripe's length while the user waits for its ceiling.
+    turn_bytes: usize,
 }
 
 impl StripePlanner {
@@ -50,6 +52,7 @@ impl StripePlanner {
             is_encrypted,
             bytes_per_grace_period: Shape::FULL.data_bytes_max(),
             short_stripe_count: 0,
+            turn_bytes: usize::MAX,
         }
     }
 
@@ -57,6 +60,22 @@ impl StripePlanner {
     /// because a source may at first know only an upper bound.
     pub(super) fn update_source_size(&mut self, size: u64) {
         self.remaining_bytes = size.saturating_sub(self.consumed_bytes);
+    }
+
+    pub(super) fn consumed_bytes(&self) -> u64 {
+        self.consumed_bytes
+    }
+
+    /// Shortens the next stripe towards `turn_bytes`, as far as the request's short stripes suffice
+    /// for its remaining data.
+    pub(super) fn limit_to_turn(&mut self, turn_bytes: Option<u64>) {
+        let short_stripes_left = SHORT_STRIPES_MAX.saturating_sub(self.short_stripe_count);
+        let bytes_min = self.remaining_bytes.checked_div(short_stripes_left as u64);
+        self.turn_bytes = turn_bytes
+            .zip(bytes_min)
+            .map_or(usize::MAX, |(bytes, bytes_min)| {
+                bytes.max(bytes_min) as usize
+            });
     }
 
     pub(super) fn has_remaining_bytes(&self) -> bool {
@@ -87,6 +106,7 @@ impl StripePlanner {
         } else {
             self.shape.data_bytes_max()
         };
+        let max_bytes = max_bytes.min(self.turn_bytes);
         let object_bytes =
             self.remaining_bytes
                 .min(self.object_bytes_fitting_in(max_bytes) as u64) as usize;
@@ -129,10 +149,22 @@ impl StripePlanner {
         started_at: Instant,
         source: &mut dyn ObjectSource,
     ) -> Result<bool, SourceError> {
+        let overdue_at = (geometry.data_bytes > SHORT_STRIPE_BYTES_MIN)
+            .then(|| started_at + allocator.slow_client_grace_period());
+        self.wait_for_data_or_scarcity(allocator, overdue_at, source)
+            .await
+    }
+
+    /// Returns false once data arrives, or true if memory is scarce at or after `overdue_at`.
+    pub(super) async fn wait_for_data_or_scarcity(
+        &self,
+        allocator: &MemoryAllocator,
+        overdue_at: Option<Instant>,
+        source: &mut dyn ObjectSource,
+    ) -> Result<bool, SourceError> {
         let mut ready_future = pin!(source.wait_for_data());
         loop {
-            let is_overdue = started_at.elapsed() >= allocator.slow_client_grace_period()
-                && geometry.data_bytes > SHORT_STRIPE_BYTES_MIN;
+            let is_overdue = overdue_at.is_some_and(|overdue_at| Instant::now() >= overdue_at);
             if is_overdue && self.evict_and_check_scarcity(allocator) {
                 return Ok(true);
             }

@@ -39,6 +39,7 @@ mod lifecycle;
 mod native_append;
 mod native_calls;
 mod native_cluster;
+mod native_copies;
 mod native_customer_keys;
 mod native_direct;
 mod native_encryption;

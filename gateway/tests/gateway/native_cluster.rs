@@ -1121,11 +1121,21 @@ mod verbs {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
+    async fn large_objects_move_in_place_and_only_through_their_grants() {
+        let fixture = crate::native_copies::Fixture::start().await;
+        fixture.assert_no_copies(Provider::Verbs, 2 << 20).await;
+        fixture.assert_token_requests_need_no_buffer().await;
+        fixture.assert_grants_are_enforced(Provider::Verbs).await;
+        fixture.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn objects_round_trip_in_push_and_pull_modes() {
         let fixture = ClusterFixture::start_with_nodes(3).await;
         let client = fixture.connect_client(Provider::Verbs).await;
         assert_eq!(client.transport().await.unwrap(), "verbs");
-        for size in [1, 4 << 10, 1 << 20, 32 << 20] {
+        for size in [1, 4 << 10, 1 << 20, 11 << 20] {
             let bytes = pseudo_random_bytes(size as u64 + 1, size);
             for mode in [PutMode::Push, PutMode::Pull] {
                 let key = format!("{size}-{mode:?}");

@@ -135,11 +135,11 @@ impl Buffer {
     }
 
     /// Returns the pool that this buffer came from. For externally owned memory, returns the pool
-    /// that adopted the memory.
-    pub(super) fn pool(&self) -> &Arc<PagePool> {
+    /// that adopted the memory. Returns `None` for memory that all domains share.
+    pub(super) fn pool(&self) -> Option<&Arc<PagePool>> {
         match &self.backing {
-            Backing::Pool(pages) => pages.pool(),
-            Backing::Adopted { memory, .. } => &memory.pool,
+            Backing::Pool(pages) => Some(pages.pool()),
+            Backing::Adopted { memory, .. } => memory.pool.as_ref(),
             Backing::Part { whole_buffer, .. } => whole_buffer.pool(),
         }
     }
@@ -297,7 +297,7 @@ impl Frozen {
         self.buffer.is_externally_owned()
     }
 
-    pub(super) fn pool(&self) -> &Arc<PagePool> {
+    pub(super) fn pool(&self) -> Option<&Arc<PagePool>> {
         self.buffer.pool()
     }
 }

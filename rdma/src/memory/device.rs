@@ -70,7 +70,7 @@ impl Pool {
     }
 
     pub(crate) fn owns_device_region(&self, region: &DeviceRegion) -> bool {
-        Arc::ptr_eq(self.page_pool(), &region.memory.pool)
+        (region.memory.pool.as_ref()).is_some_and(|pool| Arc::ptr_eq(self.page_pool(), pool))
     }
 }
 

@@ -75,8 +75,11 @@ pub(crate) struct DmaBuf {
 pub(crate) struct AdoptedMemory {
     /// Declared first, because registrations must be dropped before the memory.
     pub(crate) registrations: Mutex<DeviceRegistrations>,
-    /// The domain's pool.
-    pub(super) pool: Arc<PagePool>,
+    /// Held while a device registers the memory, which can take seconds. Transfers on other devices
+    /// need only `registrations`, and continue meanwhile.
+    pub(crate) registration_lock: Mutex<()>,
+    /// The domain's pool, or `None` if all domains share the memory ([`super::shared`]).
+    pub(super) pool: Option<Arc<PagePool>>,
     /// Address of the first byte. For GPU or other device memory, this is an address on that
     /// device, and is never dereferenced.
     start: NonNull<u8>,
@@ -97,7 +100,12 @@ unsafe impl Sync for AdoptedMemory {}
 impl AdoptedMemory {
     pub(super) fn new(pool: Arc<PagePool>, memory: impl HostMemory) -> Arc<Self> {
         let memory_range = (memory.start(), memory.bytes(), memory.is_writable());
-        Self::from_parts(pool, memory_range, None, Box::new(memory))
+        Self::from_parts(Some(pool), memory_range, None, Box::new(memory))
+    }
+
+    pub(super) fn for_all_domains(memory: impl HostMemory) -> Arc<Self> {
+        let memory_range = (memory.start(), memory.bytes(), memory.is_writable());
+        Self::from_parts(None, memory_range, None, Box::new(memory))
     }
 
     /// Adopts GPU or other device memory. Such memory can be granted to peers, but cannot back a
@@ -112,18 +120,21 @@ impl AdoptedMemory {
     ) -> Arc<Self> {
         let start = NonNull::new(std::ptr::without_provenance_mut(address as usize));
         let memory_range = (start.unwrap_or(NonNull::dangling()), bytes, is_writable);
-        Self::from_parts(pool, memory_range, Some(dma_buf), owner)
+        Self::from_parts(Some(pool), memory_range, Some(dma_buf), owner)
     }
 
     fn from_parts(
-        pool: Arc<PagePool>,
+        pool: Option<Arc<PagePool>>,
         (start, bytes, is_writable): (NonNull<u8>, usize, bool),
         dma_buf: Option<DmaBuf>,
         owner: Box<dyn Any + Send + Sync>,
     ) -> Arc<Self> {
-        pool.adopted_memory_counters.record_adopted(bytes);
+        if let Some(pool) = &pool {
+            pool.adopted_memory_counters.record_adopted(bytes);
+        }
         Arc::new(Self {
             registrations: Mutex::default(),
+            registration_lock: Mutex::default(),
             pool,
             start,
             bytes,
@@ -155,16 +166,22 @@ impl AdoptedMemory {
         self.dma_buf.as_ref()
     }
 
-    pub(crate) fn counters(&self) -> &AdoptedMemoryCounters {
-        &self.pool.adopted_memory_counters
+    /// Whether all domains of the process may use the memory.
+    pub(crate) fn is_shared(&self) -> bool {
+        self.pool.is_none()
+    }
+
+    /// Returns the counters of the domain that adopted the memory, or `None` for shared memory.
+    pub(crate) fn counters(&self) -> Option<&AdoptedMemoryCounters> {
+        Some(&self.pool.as_ref()?.adopted_memory_counters)
     }
 }
 
 impl Drop for AdoptedMemory {
     fn drop(&mut self) {
-        self.pool
-            .adopted_memory_counters
-            .record_released(self.bytes);
+        if let Some(counters) = self.counters() {
+            counters.record_released(self.bytes);
+        }
         // A caller's memory is released at once, because the caller may be waiting to reuse it.
         if self.owner.is::<ExportMapping>() {
             let registrations = std::mem::take(self.registrations.get_mut());

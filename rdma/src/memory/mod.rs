@@ -1,6 +1,7 @@
 //! Memory that is registered for RDMA. A [`Pool`] is one memory mapping, which is divided into
 //! buffers. There are two buffer types. A [`Buffer`] is exclusively owned and writable, and a
-//! [`Frozen`] is shared and immutable. Externally owned memory ([`host`]) uses the same two types.
+//! [`Frozen`] is shared and immutable. Externally owned memory ([`host`]) uses the same two types,
+//! and so does memory that all domains of the process share ([`shared`]).
 //!
 //! Memory returns to its pool when its last owner drops it. An RDMA operation that has been posted
 //! counts as an owner. So does a grant, which permits a peer to access the memory. This module
@@ -22,6 +23,7 @@ mod parts;
 mod pool;
 mod region;
 pub(crate) mod release;
+mod shared;
 
 pub(crate) use buffer::Keepalive;
 pub use buffer::{Buffer, Frozen};
@@ -36,6 +38,7 @@ pub use pages::LeaseError;
 pub use parts::BufferParts;
 pub use pool::Pool;
 pub use region::HostRegion;
+pub use shared::{SharedBox, SharedMemory};
 
 /// The page size. Buffers are aligned to it, which direct I/O also requires.
 pub(crate) const PAGE_BYTES: usize = 4096;

@@ -138,11 +138,15 @@ impl Pool {
     }
 
     pub(crate) fn owns_buffer(&self, buffer: &Buffer) -> bool {
-        Arc::ptr_eq(&self.page_pool, buffer.pool())
+        buffer
+            .pool()
+            .is_none_or(|pool| Arc::ptr_eq(&self.page_pool, pool))
     }
 
     pub(crate) fn owns_frozen(&self, frozen: &Frozen) -> bool {
-        Arc::ptr_eq(&self.page_pool, frozen.pool())
+        frozen
+            .pool()
+            .is_none_or(|pool| Arc::ptr_eq(&self.page_pool, pool))
     }
 }
 

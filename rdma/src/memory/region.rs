@@ -33,7 +33,7 @@ impl Pool {
     /// is freed instead of being added to the pool.
     pub fn adopt_bytes(&self, bytes: Box<[u8]>) -> Buffer {
         let len = bytes.len();
-        let region = self.adopt(RawBox(NonNull::from(Box::leak(bytes))));
+        let region = self.adopt(RawBox::new(bytes));
         // `from_adopted_memory` requires exclusive access to the bytes. That holds here, because
         // the box owned them exclusively and this is the region's only buffer.
         Buffer::from_adopted_memory(region.memory, 0, len, true, None)
@@ -133,7 +133,13 @@ impl fmt::Debug for HostRegion {
 }
 
 /// Owns the allocation of a `Box` through a raw pointer, and frees it on drop.
-struct RawBox(NonNull<[u8]>);
+pub(super) struct RawBox(NonNull<[u8]>);
+
+impl RawBox {
+    pub(super) fn new(bytes: Box<[u8]>) -> Self {
+        Self(NonNull::from(Box::leak(bytes)))
+    }
+}
 
 // SAFETY: a `RawBox` owns its bytes, as the box did.
 unsafe impl Send for RawBox {}

@@ -59,7 +59,8 @@ pub(super) fn device_names() -> io::Result<Vec<String>> {
 /// domain.
 pub(super) struct ProtectionDomain {
     raw_pd: NonNull<ibv_pd>,
-    _device: OpenDevice,
+    device: OpenDevice,
+    region_count_max: std::sync::OnceLock<usize>,
 }
 
 // SAFETY: libibverbs is thread-safe.
@@ -73,7 +74,16 @@ impl ProtectionDomain {
         let raw_pd = non_null_or_last_os_error(unsafe { ibv_alloc_pd(device.0.as_ptr()) })?;
         Ok(Self {
             raw_pd,
-            _device: device.clone(),
+            device: device.clone(),
+            region_count_max: std::sync::OnceLock::new(),
+        })
+    }
+
+    /// Returns how many memory registrations the device holds, for all its users together.
+    pub(super) fn region_count_max(&self) -> usize {
+        *self.region_count_max.get_or_init(|| {
+            let attributes = self.device.query_attributes();
+            attributes.map_or(0, |attributes| attributes.max_mr.max(0) as usize)
         })
     }
 

@@ -185,10 +185,9 @@ impl VerbsLink {
             } => {
                 let source_buffer =
                     to_local_buffer(source.pool_offset(), source.len(), source.adopted_memory());
-                if let Some(adopted_memory) = source.adopted_memory() {
-                    adopted_memory
-                        .counters()
-                        .record_zero_copy_transfer(source.len());
+                if let Some(counters) = source.adopted_memory().and_then(|memory| memory.counters())
+                {
+                    counters.record_zero_copy_transfer(source.len());
                 }
                 vec![DataRequest::Write {
                     local: source_buffer,
@@ -236,6 +235,12 @@ impl VerbsLink {
             .get_or_register_adopted_memory(adopted_memory)
             .map(drop)
             .map_err(|_| OperationError::LocalProtection)
+    }
+
+    /// Like `register_adopted_memory`, on a blocking thread. Returns whether it succeeded.
+    pub(crate) async fn register_in_background(&self, memory: &Arc<AdoptedMemory>) -> bool {
+        let access = self.device.access_for(memory);
+        super::host::register_in_background(memory, &self.device.protection_domain, access).await
     }
 
     pub(super) fn queue_window_bind(&self, binding: Arc<WindowBinding>) {

@@ -46,6 +46,9 @@ pub struct RequestCounters {
     /// per-bucket counters.
     max_tracked_buckets: AtomicUsize,
     slow_requests: SlowRequestLog,
+    /// Object bytes of the native protocol that were copied into or out of stripe or cache memory,
+    /// instead of being transferred in place.
+    pub rdma_copied_bytes: AtomicU64,
 }
 
 #[derive(Debug, Default)]
@@ -99,6 +102,7 @@ impl Default for RequestCounters {
             counters_by_bucket: NamedCounters::default(),
             max_tracked_buckets: AtomicUsize::new(0),
             slow_requests: SlowRequestLog::default(),
+            rdma_copied_bytes: AtomicU64::new(0),
         }
     }
 }

@@ -9,6 +9,7 @@ use crate::transfer::{
 use std::sync::atomic::{AtomicBool, Ordering};
 use tenfour_encryption::DataKey;
 use tenfour_metadata_client::api::{Bucket, Config};
+use tenfour_rdma::Buffer;
 use tenfour_types::{BucketName, Encryption, EncryptionKind};
 
 /// A write's data, and the key to encrypt it with.
@@ -31,8 +32,24 @@ impl ObjectSource for SourceWithDataKey<'_> {
         self.source.wait_for_data().await
     }
 
+    async fn prefetch(&mut self, bytes: usize) -> Result<(), SourceError> {
+        self.source.prefetch(bytes).await
+    }
+
     async fn read(&mut self, buffer: &mut [u8]) -> Result<usize, SourceError> {
         self.source.read(buffer).await
+    }
+
+    fn receives_in_place(&self) -> bool {
+        self.source.receives_in_place()
+    }
+
+    async fn offer_buffer(&mut self, offset: u64, buffer: Buffer) -> bool {
+        self.source.offer_buffer(offset, buffer).await
+    }
+
+    async fn receive_in_place(&mut self) -> Result<Buffer, SourceError> {
+        self.source.receive_in_place().await
     }
 
     fn wants_md5(&self) -> bool {

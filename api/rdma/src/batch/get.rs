@@ -27,6 +27,10 @@ use tenfour_types::native::{Operation, Read, Refusal, Request, Response, Version
 /// Padding for the unsent part of an object whose read failed midway.
 static ZEROS: [u8; 64 << 10] = [0; _];
 
+/// Items up to this size are copied. They share the buffers in which the nodes' responses arrive, so
+/// sending one in place would let a stalled client hold far more memory than is counted.
+const COPIED_ITEM_BYTES_MAX: u64 = 1 << 20;
+
 impl SessionContext {
     pub(crate) async fn get_many(
         &self,
@@ -160,10 +164,15 @@ impl SessionContext {
     ) -> Result<Result<Response, Rejection>, Rejection> {
         writer.digester = Digester::for_read(&object, self.accepts_crc64);
         let mut remaining_bytes = requested_bytes(&object);
+        let is_small = remaining_bytes <= COPIED_ITEM_BYTES_MAX;
         while remaining_bytes > 0 {
             let error = match object.body.next().await {
                 Some(Ok(data)) if data.len() as u64 <= remaining_bytes => {
-                    writer.push(&data).await?;
+                    if is_small {
+                        writer.push_copy(&data).await?;
+                    } else {
+                        writer.push(&data).await?;
+                    }
                     remaining_bytes -= data.len() as u64;
                     continue;
                 }
@@ -175,7 +184,7 @@ impl SessionContext {
             // Pad with zeros, so that the following objects keep their offsets.
             while remaining_bytes > 0 {
                 let zeros = &ZEROS[..remaining_bytes.min(ZEROS.len() as u64) as usize];
-                writer.push(zeros).await?;
+                writer.push_copy(zeros).await?;
                 remaining_bytes -= zeros.len() as u64;
             }
             return Ok(Err(error.into()));

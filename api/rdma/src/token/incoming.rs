@@ -1,23 +1,23 @@
 //! Receives the body of an HTTP PUT or UploadPart over RDMA, in one of two ways:
 //!
-//! - Pull: the gateway fetches the body from the client's memory with RDMA READs.
+//! - Pull: the gateway fetches the body from the client's memory with RDMA READs. For a large,
+//!   unencrypted object, they land in the stripe.
 //! - Staged: the client has written the body into a gateway buffer (the staging buffer), and can no
 //!   longer access it.
 //!
 //! Invariant: `finish` succeeds only if exactly the declared number of bytes arrived, and every
 //! digest and checksum from the client is correct.
 
-use super::super::body::{ReceivedChunk, copy_from_chunk};
+use super::super::body::chunks::{ChunkBuffers, PendingReads};
 use super::super::memory::MemoryPermit;
 use super::TransferError;
 use super::sessions::ConnectionGuard;
-use std::collections::VecDeque;
 use tenfour_ops::checksum::{MultiChecksumHasher, name};
 use tenfour_ops::rejection::Rejection;
 use tenfour_ops::transfer::{BodySummary, ComputedDigests, ObjectSource, SourceError, WriteError};
 use tenfour_ops::transient::{TransientChecksum, TransientVerifier};
-use tenfour_rdma::{Buffer, ForeignCompletion, RemoteAddress};
-use tenfour_types::native::{CHUNK_BYTES, GRANTED_CHUNKS_MAX};
+use tenfour_rdma::{Buffer, OperationError, RemoteAddress};
+use tenfour_types::native::GRANTED_CHUNKS_MAX;
 use tenfour_types::{Checksum, ChecksumKind};
 
 /// The checksums to verify and to compute for a body.
@@ -38,16 +38,13 @@ pub struct ExpectedChecksums {
 pub struct RdmaBodySource {
     size: u64,
     bytes_read: u64,
-    transfer: BodyTransfer,
+    /// `None` for a staged body, which is one chunk in `buffers`.
+    pull: Option<PullTransfer>,
+    buffers: ChunkBuffers,
     expected_checksums: ExpectedChecksums,
     hashers: Option<MultiChecksumHasher>,
     transient_verifier: Option<TransientVerifier>,
     transfer_error: Option<TransferError>,
-}
-
-enum BodyTransfer {
-    Pull(PullTransfer),
-    Staged(Option<ReceivedChunk>),
 }
 
 /// Reads a client's memory with a bounded number of concurrent READs.
@@ -56,8 +53,7 @@ pub(super) struct PullTransfer {
     client_buffer: RemoteAddress,
     unrequested_bytes: u64,
     requested_bytes: u64,
-    pending_reads: VecDeque<(ForeignCompletion<Buffer>, usize, MemoryPermit)>,
-    current_chunk: Option<ReceivedChunk>,
+    pending_reads: PendingReads<OperationError>,
 }
 
 impl PullTransfer {
@@ -71,28 +67,24 @@ impl PullTransfer {
             client_buffer,
             unrequested_bytes: body_len,
             requested_bytes: 0,
-            pending_reads: VecDeque::new(),
-            current_chunk: None,
+            pending_reads: PendingReads::new(),
         }
     }
 
-    /// Posts as many READs as memory allows, up to `GRANTED_CHUNKS_MAX`. Waits for memory only if
-    /// no READ is in flight.
-    async fn post_reads(&mut self) -> Result<(), TransferError> {
-        while self.pending_reads.len() < GRANTED_CHUNKS_MAX && self.unrequested_bytes > 0 {
-            let chunk_len = usize::try_from(self.unrequested_bytes)
-                .unwrap_or(usize::MAX)
-                .min(CHUNK_BYTES);
-            let allocator = self.connection.allocator();
-            let (buffer, permit) = match allocator.try_lease(chunk_len) {
-                Some(lease) => lease,
-                None if !self.pending_reads.is_empty() => return Ok(()),
-                None => {
-                    let lease_result = allocator.lease(chunk_len).await;
-                    lease_result.map_err(|_| {
-                        TransferError::ResourcesExhausted("no registered memory is available")
-                    })?
-                }
+    /// Posts READs into all offered buffers, or into up to `GRANTED_CHUNKS_MAX` others.
+    async fn post_reads(&mut self, buffers: &mut ChunkBuffers) -> Result<(), TransferError> {
+        while (self.pending_reads.count() < GRANTED_CHUNKS_MAX || buffers.has_offered_buffer())
+            && self.unrequested_bytes > 0
+        {
+            let is_idle = self.pending_reads.count() == 0;
+            let lease = buffers
+                .next_buffer(self.connection.allocator(), self.unrequested_bytes, is_idle)
+                .await
+                .map_err(|_| {
+                    TransferError::ResourcesExhausted("no registered memory is available")
+                })?;
+            let Some((buffer, permit)) = lease else {
+                return Ok(());
             };
             let source_address = self.client_buffer.offset_by(self.requested_bytes);
             let source_address = source_address.ok_or_else(|| {
@@ -100,38 +92,26 @@ impl PullTransfer {
                     "the client's buffer extends past the end of its address space".to_owned(),
                 )
             })?;
-            let post_result = self
-                .connection
-                .queue_pair()
-                .post_read(buffer, chunk_len, source_address)
-                .await;
-            let pending_read =
-                post_result.map_err(|error| TransferError::Failed(error.to_string()))?;
-            self.pending_reads
-                .push_back((pending_read, chunk_len, permit));
+            let chunk_len = buffer.len();
+            let queue_pair = self.connection.queue_pair().clone();
+            let read_future = async move {
+                let post_future = queue_pair.post_read(buffer, chunk_len, source_address);
+                post_future.await?.wait().await
+            };
+            self.pending_reads.start(Box::pin(read_future), permit);
             self.requested_bytes += chunk_len as u64;
             self.unrequested_bytes -= chunk_len as u64;
         }
         Ok(())
     }
 
-    async fn next_received_chunk(&mut self) -> Result<Option<ReceivedChunk>, TransferError> {
-        self.post_reads().await?;
-        let Some((pending_read, ..)) = self.pending_reads.front_mut() else {
-            return Ok(None);
-        };
-        // Leave the READ in `pending_reads` until it completes, because this future may be
-        // cancelled meanwhile.
-        let read_result = pending_read.wait().await;
-        let Some((_, chunk_len, permit)) = self.pending_reads.pop_front() else {
-            return Ok(None);
-        };
-        let buffer = read_result.map_err(|error| TransferError::Failed(error.to_string()))?;
-        Ok(Some(ReceivedChunk {
-            buffer,
-            permit,
-            unread_range: 0..chunk_len,
-        }))
+    /// Makes the next chunk, if any, the current chunk of `buffers`. Cancel safe.
+    async fn receive_chunk(&mut self, buffers: &mut ChunkBuffers) -> Result<(), TransferError> {
+        self.post_reads(buffers).await?;
+        if let Some(result) = self.pending_reads.next().await {
+            buffers.set_chunk(result.map_err(|error| TransferError::Failed(error.to_string()))?);
+        }
+        Ok(())
     }
 }
 
@@ -141,7 +121,7 @@ impl RdmaBodySource {
         size: u64,
         expected_checksums: ExpectedChecksums,
     ) -> Self {
-        Self::new(BodyTransfer::Pull(pull), size, expected_checksums)
+        Self::new(Some(pull), size, expected_checksums)
     }
 
     /// Reads from a staging buffer that the client can no longer access.
@@ -151,19 +131,12 @@ impl RdmaBodySource {
         size: u64,
         expected_checksums: ExpectedChecksums,
     ) -> Self {
-        let unread_range = 0..buffer.len();
-        Self::new(
-            BodyTransfer::Staged(Some(ReceivedChunk {
-                buffer,
-                permit,
-                unread_range,
-            })),
-            size,
-            expected_checksums,
-        )
+        let mut source = Self::new(None, size, expected_checksums);
+        source.buffers.set_chunk((buffer, permit));
+        source
     }
 
-    fn new(transfer: BodyTransfer, size: u64, expected_checksums: ExpectedChecksums) -> Self {
+    fn new(pull: Option<PullTransfer>, size: u64, expected_checksums: ExpectedChecksums) -> Self {
         let mut checksum_kinds = expected_checksums.stored_checksum_kinds.clone();
         checksum_kinds.extend(
             expected_checksums
@@ -180,7 +153,8 @@ impl RdmaBodySource {
         Self {
             size,
             bytes_read: 0,
-            transfer,
+            pull,
+            buffers: ChunkBuffers::default(),
             expected_checksums,
             hashers: Some(MultiChecksumHasher::new(checksum_kinds)),
             transient_verifier,
@@ -192,11 +166,30 @@ impl RdmaBodySource {
     /// the client revokes access to its memory when it receives the error. A READ that arrives
     /// after that would break the connection, and fail all its other transfers.
     pub async fn drain_transfers(&mut self) {
-        let BodyTransfer::Pull(pull) = &mut self.transfer else {
-            return;
-        };
-        while let Some((mut pending_read, ..)) = pull.pending_reads.pop_front() {
-            let _ = pending_read.wait().await;
+        if let Some(pull) = &mut self.pull {
+            pull.pending_reads.drain().await;
+        }
+    }
+
+    /// Ensures that there is a current chunk, unless the body has ended. Cancel safe.
+    async fn receive_chunk(&mut self) -> Result<(), SourceError> {
+        if let Some(pull) = &mut self.pull
+            && !self.buffers.has_chunk()
+            && let Err(transfer_error) = pull.receive_chunk(&mut self.buffers).await
+        {
+            self.transfer_error = Some(transfer_error);
+            return Err(SourceError::Truncated);
+        }
+        Ok(())
+    }
+
+    fn record_received(&mut self, data: &[u8]) {
+        self.bytes_read += data.len() as u64;
+        if let Some(hashers) = &mut self.hashers {
+            hashers.update(data);
+        }
+        if let Some(verifier) = &mut self.transient_verifier {
+            verifier.update(data);
         }
     }
 
@@ -216,38 +209,41 @@ impl ObjectSource for RdmaBodySource {
         self.size
     }
 
+    async fn wait_for_data(&mut self) -> Result<(), SourceError> {
+        self.receive_chunk().await
+    }
+
     async fn read(&mut self, output: &mut [u8]) -> Result<usize, SourceError> {
         if self.bytes_read == self.size || output.is_empty() {
             return Ok(0);
         }
-        let current_chunk = match &mut self.transfer {
-            BodyTransfer::Staged(chunk) => chunk,
-            BodyTransfer::Pull(pull) => {
-                if pull.current_chunk.is_none() {
-                    match pull.next_received_chunk().await {
-                        Ok(chunk) => pull.current_chunk = chunk,
-                        Err(transfer_error) => {
-                            self.transfer_error = Some(transfer_error);
-                            return Err(SourceError::Truncated);
-                        }
-                    }
-                }
-                &mut pull.current_chunk
-            }
-        };
-        let copied_bytes = copy_from_chunk(current_chunk, output);
+        self.receive_chunk().await?;
+        let copied_bytes = self.buffers.copy_from_chunk(output);
         let data = output.get(..copied_bytes).unwrap_or_default();
         if data.is_empty() {
             return Err(SourceError::Truncated);
         }
-        self.bytes_read += data.len() as u64;
-        if let Some(hashers) = &mut self.hashers {
-            hashers.update(data);
-        }
-        if let Some(verifier) = &mut self.transient_verifier {
-            verifier.update(data);
-        }
+        self.record_received(data);
         Ok(data.len())
+    }
+
+    fn receives_in_place(&self) -> bool {
+        self.pull.is_some()
+    }
+
+    async fn offer_buffer(&mut self, offset: u64, buffer: Buffer) -> bool {
+        let Some(pull) = &self.pull else {
+            return false;
+        };
+        let queue_pair = pull.connection.queue_pair();
+        queue_pair.prepare_to_receive(&buffer).await && self.buffers.offer(offset, buffer)
+    }
+
+    async fn receive_in_place(&mut self) -> Result<Buffer, SourceError> {
+        self.receive_chunk().await?;
+        let chunk = self.buffers.take_chunk().ok_or(SourceError::Truncated)?;
+        self.record_received(&chunk);
+        Ok(chunk)
     }
 
     fn wants_md5(&self) -> bool {

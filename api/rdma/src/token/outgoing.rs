@@ -1,18 +1,19 @@
-//! Writes the data of an HTTP GET into a client's memory with RDMA WRITEs. The data is copied once
-//! into registered memory, and written in order. Success is reported only after the device has
-//! completed the last WRITE.
+//! Writes the data of an HTTP GET into a client's memory with RDMA WRITEs. Data in the stripe pool or
+//! the cache is sent in place, and other data is copied once. Success is reported only after the
+//! device has completed the last WRITE.
 //!
 //! Invariant: no WRITE arrives after the transfer has succeeded, failed or been cancelled, so the
 //! client may then reuse its memory.
 
 use super::super::memory::{ClientAllocator, MemoryPermit};
 use super::TransferError;
-use crate::writer::OutgoingChunk;
+use crate::writer::{IN_FLIGHT_BYTES_MAX, OutgoingChunk, in_place_view};
+use bytes::Bytes;
 use std::collections::VecDeque;
 use tenfour_ops::rejection::Rejection;
 use tenfour_ops::transfer::{BodyStream, ReadError};
-use tenfour_rdma::{ForeignCompletion, ForeignPair, OperationError, RemoteAddress};
-use tenfour_types::native::{CHUNK_BYTES, GRANTED_CHUNKS_MAX};
+use tenfour_rdma::{ForeignCompletion, ForeignPair, Frozen, OperationError, RemoteAddress};
+use tenfour_types::native::CHUNK_BYTES;
 use thiserror::Error;
 
 /// Why an object was not completely delivered to a client's memory.
@@ -52,7 +53,7 @@ pub(super) async fn write_to_client(
         destination,
         allocator,
         body_len,
-        copied_bytes: 0,
+        pushed_bytes: 0,
         current_chunk: None,
         pending_writes: VecDeque::new(),
         immediate_data,
@@ -69,11 +70,11 @@ struct ClientBufferWriter<'a> {
     destination: RemoteAddress,
     allocator: &'a ClientAllocator,
     body_len: u64,
-    /// Bytes copied so far, including those in the current chunk.
-    copied_bytes: u64,
+    /// Bytes taken from the body so far, including those in the current chunk.
+    pushed_bytes: u64,
     current_chunk: Option<OutgoingChunk>,
-    /// Posted WRITEs, oldest first.
-    pending_writes: VecDeque<(ForeignCompletion<()>, MemoryPermit)>,
+    /// Posted WRITEs and their lengths, oldest first.
+    pending_writes: VecDeque<(ForeignCompletion<()>, usize, MemoryPermit)>,
     immediate_data: Option<u32>,
 }
 
@@ -82,7 +83,7 @@ impl ClientBufferWriter<'_> {
         while let Some(data) = body.next().await {
             self.push(&data?).await?;
         }
-        if self.copied_bytes != self.body_len {
+        if self.pushed_bytes != self.body_len {
             let message = "the object has fewer bytes than expected".to_owned();
             return Err(ReadError::ShardsUnavailable(message).into());
         }
@@ -90,71 +91,95 @@ impl ClientBufferWriter<'_> {
         Ok(())
     }
 
-    async fn push(&mut self, mut data: &[u8]) -> Result<(), WriteToClientError> {
+    async fn push(&mut self, data: &Bytes) -> Result<(), WriteToClientError> {
+        if data.len() as u64 > self.body_len - self.pushed_bytes {
+            let message = "the object has more bytes than expected".to_owned();
+            return Err(ReadError::ShardsUnavailable(message).into());
+        }
+        let source = match in_place_view(data) {
+            Some(source) if self.queue_pair.prepare_to_send(&source).await => source,
+            _ => return Ok(self.push_copy(data).await?),
+        };
+        if let Some(chunk) = self.current_chunk.take() {
+            self.post_write(chunk.finish()).await?;
+        }
+        while self.in_flight_bytes() >= IN_FLIGHT_BYTES_MAX {
+            self.wait_for_oldest_write().await?;
+        }
+        let offset = self.pushed_bytes;
+        self.pushed_bytes += data.len() as u64;
+        Ok(self.post_write((source, offset, None)).await?)
+    }
+
+    async fn push_copy(&mut self, mut data: &[u8]) -> Result<(), TransferError> {
         while !data.is_empty() {
             let mut chunk = match self.current_chunk.take() {
                 Some(chunk) => chunk,
-                None if self.copied_bytes == self.body_len => {
-                    let message = "the object has more bytes than expected".to_owned();
-                    return Err(ReadError::ShardsUnavailable(message).into());
-                }
                 None => self.allocate_chunk().await?,
             };
             let (fitting_data, rest) = chunk.fill(data);
-            self.copied_bytes += fitting_data.len() as u64;
+            self.pushed_bytes += fitting_data.len() as u64;
             data = rest;
-            if chunk.filled_bytes < chunk.buffer.len() {
-                self.current_chunk = Some(chunk);
+            if chunk.is_full() {
+                self.post_write(chunk.finish()).await?;
             } else {
-                self.post_chunk(chunk).await?;
+                self.current_chunk = Some(chunk);
             }
         }
         Ok(())
+    }
+
+    fn in_flight_bytes(&self) -> usize {
+        self.pending_writes.iter().map(|(_, bytes, _)| bytes).sum()
     }
 
     /// Allocates a buffer for the next chunk. If no buffer is free, waits for this transfer's own
     /// WRITEs to complete. To avoid deadlock, waits for other requests' memory only when this
     /// transfer has no WRITE in flight.
     async fn allocate_chunk(&mut self) -> Result<OutgoingChunk, TransferError> {
-        let chunk_len = usize::try_from(self.body_len - self.copied_bytes)
+        let chunk_len = usize::try_from(self.body_len - self.pushed_bytes)
             .unwrap_or(usize::MAX)
             .min(CHUNK_BYTES);
         loop {
-            if self.pending_writes.len() < GRANTED_CHUNKS_MAX
+            if self.in_flight_bytes() < IN_FLIGHT_BYTES_MAX
                 && let Some((buffer, permit)) = self.allocator.try_lease(chunk_len)
             {
-                return Ok(OutgoingChunk::new(buffer, permit, self.copied_bytes));
+                return Ok(OutgoingChunk::new(buffer, permit, self.pushed_bytes));
             }
             if !self.wait_for_oldest_write().await? {
                 let lease_result = self.allocator.lease(chunk_len).await;
                 let (buffer, permit) = lease_result.map_err(|_| {
                     TransferError::ResourcesExhausted("no registered memory is available")
                 })?;
-                return Ok(OutgoingChunk::new(buffer, permit, self.copied_bytes));
+                return Ok(OutgoingChunk::new(buffer, permit, self.pushed_bytes));
             }
         }
     }
 
-    async fn post_chunk(&mut self, chunk: OutgoingChunk) -> Result<(), TransferError> {
+    async fn post_write(
+        &mut self,
+        (source, offset, permit): (Frozen, u64, MemoryPermit),
+    ) -> Result<(), TransferError> {
+        let bytes = source.len();
         let destination = self
             .destination
-            .offset_by(chunk.destination_offset)
+            .offset_by(offset)
             .ok_or_else(|| transfer_failed_error(OperationError::LocalProtection))?;
         let immediate_data = self
             .immediate_data
-            .filter(|_| self.copied_bytes == self.body_len);
+            .filter(|_| self.pushed_bytes == self.body_len);
         let post_result = self
             .queue_pair
-            .post_write(chunk.buffer.freeze(), destination, immediate_data)
+            .post_write(source, destination, immediate_data)
             .await;
         self.pending_writes
-            .push_back((post_result.map_err(transfer_failed_error)?, chunk.permit));
+            .push_back((post_result.map_err(transfer_failed_error)?, bytes, permit));
         Ok(())
     }
 
     /// Waits for the oldest WRITE; returns false if there is none.
     async fn wait_for_oldest_write(&mut self) -> Result<bool, TransferError> {
-        let Some((completion, _)) = self.pending_writes.front_mut() else {
+        let Some((completion, ..)) = self.pending_writes.front_mut() else {
             return Ok(false);
         };
         let result = completion.wait().await;

@@ -9,14 +9,15 @@
 //! queue pair has been destroyed or reset.
 
 use super::super::ffi::{Access, MemoryRegion, ProtectionDomain};
+use super::super::host::{local_key, register_in_background};
 use super::super::queue_pair::{LocalBuffer, WorkRequest, WorkRequestKind};
-use super::ForeignDomainState;
 use super::port::Gid;
 use super::queue_pair::{OUTSTANDING_RECEIVES_MAX, OUTSTANDING_SENDS_MAX};
 use super::transport::Transport;
+use super::{ForeignDomainState, ForeignPair};
 use crate::engine::grants::ADDRESS_BASE;
 use crate::foreign::{ForeignError, QueuePairAddress, ReceivedImmediate, RemoteAddress};
-use crate::memory::Pool;
+use crate::memory::{AdoptedMemory, Pool};
 use crate::verbs::sys::{ibv_wc, ibv_wc_opcode as opcode, ibv_wc_status as status};
 use crate::{Buffer, Frozen, OperationError};
 use parking_lot::Mutex;
@@ -180,6 +181,13 @@ impl Link {
         }
     }
 
+    async fn register_shared(&self, memory: Option<&Arc<AdoptedMemory>>) -> bool {
+        let Some(memory) = memory.filter(|memory| memory.is_shared()) else {
+            return false;
+        };
+        register_in_background(memory, &self.domain_state.protection_domain, Access::Local).await
+    }
+
     /// Posts one operation: a READ if `memory` is a `Buffer`, or a WRITE if it is a `Frozen`.
     pub(super) async fn post(
         self: &Arc<Self>,
@@ -189,19 +197,22 @@ impl Link {
         remote_address: RemoteAddress,
         immediate: Option<u32>,
     ) -> Result<(), OperationError> {
-        let (pool_offset, is_valid_pool_range) = match &memory {
+        let pool = &self.domain_state.pool;
+        let (pool_offset, adopted_memory, is_valid_range) = match &memory {
             OperationMemory::Buffer(buffer) => (
                 buffer.pool_offset(),
-                self.domain_state.pool.owns_buffer(buffer)
-                    && !buffer.is_externally_owned()
-                    && bytes <= buffer.len(),
+                buffer.adopted_memory(),
+                pool.owns_buffer(buffer) && bytes <= buffer.len(),
             ),
             OperationMemory::Frozen(frozen) => (
                 frozen.pool_offset(),
-                self.domain_state.pool.owns_frozen(frozen)
-                    && !frozen.is_externally_owned()
-                    && bytes <= frozen.len(),
+                frozen.adopted_memory(),
+                pool.owns_frozen(frozen) && bytes <= frozen.len(),
             ),
+        };
+        let local_key = match adopted_memory {
+            None => Some(self.domain_state.pool_region.local_key()),
+            Some(memory) => local_key(memory, &self.domain_state.protection_domain),
         };
         // The memory pool is registered only in the shared protection domain. A queue pair with its
         // own protection domain (`PeerAccess::WriteOnly`) therefore cannot post READs or WRITEs.
@@ -211,12 +222,12 @@ impl Link {
         );
         let length = u32::try_from(bytes)
             .ok()
-            .filter(|_| is_valid_pool_range && uses_shared_protection_domain);
+            .filter(|_| is_valid_range && uses_shared_protection_domain);
         let length = length.ok_or(OperationError::LocalProtection)?;
         let local_buffer = LocalBuffer {
             address: ADDRESS_BASE + pool_offset as u64,
             bytes: length,
-            key: self.domain_state.pool_region.local_key(),
+            key: local_key.ok_or(OperationError::LocalProtection)?,
         };
         let address = remote_address.address;
         let key = remote_address.key;
@@ -414,6 +425,18 @@ impl Link {
                 OperationError::Flushed
             });
         }
+    }
+}
+
+impl ForeignPair {
+    /// Whether `source` can be sent in place. Registers shared memory on a blocking thread.
+    pub async fn prepare_to_send(&self, source: &Frozen) -> bool {
+        self.link().register_shared(source.adopted_memory()).await
+    }
+
+    /// Like [`ForeignPair::prepare_to_send`], for the destination of a READ.
+    pub async fn prepare_to_receive(&self, buffer: &Buffer) -> bool {
+        self.link().register_shared(buffer.adopted_memory()).await
     }
 }
 
