@@ -37,7 +37,7 @@ use tenfour_types::native::{
     VersionEntry, Welcome, response, slot_body_offset,
 };
 use tenfour_types::{Scaled, Wire as _};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
@@ -186,6 +186,8 @@ pub(crate) struct Link {
     /// The SSE-C key that is sent with object requests. Never set on an unencrypted connection.
     customer_key: Option<CustomerKey>,
     receive_task: JoinHandle<()>,
+    /// Never sends. Its receivers learn when the link is dropped.
+    pub(super) drop_signal: watch::Sender<()>,
 }
 
 impl Drop for Link {
@@ -363,6 +365,7 @@ impl Link {
             request_permits,
             customer_key,
             receive_task,
+            drop_signal: watch::Sender::new(()),
         })
     }
 

@@ -502,9 +502,13 @@ impl Connector {
         health.record_success(endpoint, all_endpoints);
         if health.tracks(endpoint) {
             let endpoint = endpoint.clone();
-            // The task ends with the link, which closes the connection when it is dropped.
+            let mut drop_signal = link.drop_signal.subscribe();
             tokio::spawn(async move {
-                connection.closed().await;
+                // Do not keep the connection open after the link is gone.
+                tokio::select! {
+                    () = connection.closed() => {}
+                    _ = drop_signal.changed() => {}
+                }
                 health.record_disconnect(&endpoint, connection.error());
             });
         }
