@@ -37,14 +37,16 @@ use std::time::Duration;
 use tenfour_encryption::{DataKey, stored_bytes};
 use tenfour_metadata_client::StripeTicket;
 use tenfour_ops::counters::increment;
+use tenfour_ops::share::AccountId;
 use tenfour_ops::trace::{self, Trace};
 use tenfour_ops::transfer::WriteError;
 use tenfour_ops::transport::TransportSet;
+use tenfour_ops::user_shares::{UserShare, UserShares};
 use tenfour_rdma::Buffer;
 use tenfour_types::limits::DATA_SHARDS;
 use tenfour_types::limits::SHARD_BYTES_MAX;
 use tenfour_types::{Extent, MetaGroupId, Shape, StripeId, StripeRow};
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
 
 /// Objects up to this size share stripes too, if several arrive together. Each then lies in about one
@@ -66,7 +68,7 @@ pub(crate) struct Packer {
     /// Wakes the task that is waiting to write the batch, when the batch may be due earlier than
     /// planned.
     batch_due_notify: Notify,
-    memory_budget: Arc<Semaphore>,
+    memory_budget: Arc<UserShares<AccountId>>,
     budget_timeout: Duration,
 }
 
@@ -79,7 +81,7 @@ pub(crate) struct SmallObject {
     /// because the ciphertext depends on its stripe id and offset.
     data_key: Option<DataKey>,
     /// Released once the object is in a stripe, whose memory then limits how many objects exist.
-    budget_permit: Option<OwnedSemaphorePermit>,
+    budget_permit: Option<UserShare<AccountId>>,
 }
 
 /// The location of an object that is durable but not yet committed.
@@ -172,7 +174,7 @@ impl SmallObject {
 impl Packer {
     /// `budget_timeout` limits the wait for the memory budget.
     pub(crate) fn new(gateway_state: Arc<GatewayState>, budget_timeout: Duration) -> Arc<Self> {
-        let memory_budget = Arc::new(Semaphore::new(MEMORY_BUDGET_BYTES));
+        let memory_budget = UserShares::with_reserve(MEMORY_BUDGET_BYTES);
         Arc::new(Self {
             gateway_state,
             state: Mutex::default(),
@@ -207,6 +209,7 @@ impl Packer {
     /// budget and delaying smaller objects.
     pub(crate) async fn reserve_object_buffer(
         &self,
+        account: AccountId,
         size: u64,
         data_key: Option<&DataKey>,
     ) -> Result<Option<SmallObject>, WriteError> {
@@ -214,22 +217,14 @@ impl Packer {
         if !(1..=MEDIUM_BYTES_MAX).contains(&size) {
             return Ok(None);
         }
-        let budget = self.memory_budget.clone();
+        let budget = &self.memory_budget;
         let charged_bytes = size + OBJECT_OVERHEAD_BYTES;
         let permit = if size <= TINY_BYTES_MAX {
-            let acquire_result = timeout(
-                self.budget_timeout,
-                budget.acquire_many_owned(charged_bytes as u32),
-            )
-            .await;
-            Some(
-                acquire_result
-                    .ok()
-                    .and_then(Result::ok)
-                    .ok_or(WriteError::Overloaded)?,
-            )
-        } else if budget.available_permits() >= MEMORY_BUDGET_BYTES / 2 + charged_bytes {
-            budget.try_acquire_many_owned(charged_bytes as u32).ok()
+            let acquire_future = budget.acquire_many(account, charged_bytes);
+            let acquire_result = timeout(self.budget_timeout, acquire_future).await;
+            Some(acquire_result.map_err(|_| WriteError::Overloaded)?)
+        } else if budget.free_units() >= MEMORY_BUDGET_BYTES / 2 + charged_bytes {
+            budget.try_acquire_many(account, charged_bytes)
         } else {
             None
         };

@@ -44,6 +44,7 @@ use tenfour_metadata_client::api::index::{
 use tenfour_metadata_client::api::{Bucket, Config, IndexQuery, IndexResponse, ObjectView};
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_ops::transfer::{AccessError, Authorize, AuthorizedBucket};
+use tenfour_ops::user_shares::UserShares;
 use tenfour_ops::{Backend, GroupSelector, OpError};
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{BucketId, MetaGroupId, ObjectKey, VersionId, VersionRef};
@@ -170,7 +171,8 @@ pub struct SharedImportState {
     copies_in_progress: Mutex<HashMap<CopyId, watch::Receiver<()>>>,
     /// The versions whose last copy was rejected. They are not streamed to clients either.
     rejected_versions: Mutex<HashSet<CopyId>>,
-    on_demand_pull_permits: Arc<Semaphore>,
+    /// Divided by bucket, so that a slow source delays no other import.
+    on_demand_pull_permits: Arc<UserShares<BucketId>>,
     early_pull_permits: Arc<Semaphore>,
 }
 
@@ -180,7 +182,7 @@ impl Default for SharedImportState {
             remote_clients: RemoteClientCache::default(),
             copies_in_progress: Mutex::default(),
             rejected_versions: Mutex::default(),
-            on_demand_pull_permits: Arc::new(Semaphore::new(ON_DEMAND_PULLS_MAX)),
+            on_demand_pull_permits: UserShares::with_reserve(ON_DEMAND_PULLS_MAX),
             early_pull_permits: Arc::new(Semaphore::new(EARLY_PULLS_MAX)),
         }
     }

@@ -7,12 +7,10 @@
 //! The data is verified when it is read, and hashed again when it is written. The destination's
 //! ETag and checksums are therefore always recomputed.
 //!
-//! Each pipeline has its own bounded memory. A copy is the only request that holds memory in one
-//! pipeline while it waits for memory in the other. Two measures prevent a deadlock:
-//!
-//! - The number of concurrent copies is limited to what fits in the pipelines' memory.
-//! - The source's first stripe is moved to the heap before the PUT pipeline allocates memory. That
-//!   frees the stripe's GET buffers.
+//! Both pipelines draw on one memory pool, so a copy must not wait for its source while it holds a
+//! stripe. It therefore *stages* each stripe's data on the heap before the stripe is allocated.
+//! Staging memory is divided among users, and held for one stripe at a time. A copy thus holds
+//! nothing for its whole duration, and takes turns with other requests as a GET and a PUT do.
 
 use crate::checksum::MultiChecksumHasher;
 use crate::condition_keys;
@@ -24,23 +22,21 @@ use crate::transfer::{
     BodyStream, BodySummary, ComputedDigests, ObjectSource, PutResult, ReadError, ReadRange,
     SourceError, WriteDestination, WriteError,
 };
+use crate::user_shares::{UserShare, UserShares};
 use crate::{Backend, OpError};
 use bytes::Bytes;
+use std::sync::Arc;
 use std::time::Duration;
 use tenfour_kms::CustomerKey;
 use tenfour_metadata_client::api::index::EventKind;
-use tenfour_types::Scaled;
-use tenfour_types::limits::{PUT_BYTES_MAX, STRIPE_DATA_BYTES_MAX};
+use tenfour_types::limits::{PUT_BYTES_MAX, SHARD_BYTES_MAX, STRIPE_DATA_BYTES_MAX};
 use tenfour_types::{Attributes, ChecksumKind, Manifest, ObjectKey, VersionId, VersionRef};
-use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
 
-/// Maximum number of concurrent copies.
-const CONCURRENT_COPIES_MAX: usize = 4;
-/// Pipeline memory needed per copy: one stripe being read and two being written, plus a margin.
-const COPY_MEMORY_BYTES: usize = 48 << 20;
-/// Maximum time that a copy waits for a permit from `CopyLimiter`.
-const COPY_PERMIT_TIMEOUT: Duration = Duration::from_secs(15);
+/// With this much, the part that a user must leave to others holds a whole stripe.
+const STAGING_BYTES_MIN: usize = 8 * STRIPE_DATA_BYTES_MAX;
+/// Generous, because a copy may wait behind hundreds of its user's own, and behind their ceiling.
+const STAGING_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// The source of a copy.
 #[derive(Clone)]
@@ -94,35 +90,43 @@ pub struct CopyTarget {
     pub checksum_kinds: Vec<ChecksumKind>,
 }
 
-/// Limits the number of concurrent copies.
-pub struct CopyLimiter {
-    permits: Semaphore,
-    permit_timeout: Duration,
+/// A user's name, and whether its copies are small. Small copies do not queue behind large ones.
+type StagingQueue = (String, bool);
+
+/// Runs a front end's copies. Clones share the staging memory.
+#[derive(Clone)]
+pub struct Copier {
+    staging_memory: Arc<UserShares<StagingQueue>>,
 }
 
-impl CopyLimiter {
-    /// Allows as many copies as fit in `memory_bytes` of pipeline memory.
-    pub fn new(memory_bytes: usize) -> Self {
-        let concurrency = (memory_bytes / COPY_MEMORY_BYTES).clamp(1, CONCURRENT_COPIES_MAX);
+/// One copy's access to the staging memory.
+struct Staging {
+    memory: Arc<UserShares<StagingQueue>>,
+    queue: StagingQueue,
+    reservation: Option<UserShare<StagingQueue>>,
+}
+
+impl Copier {
+    /// Scales the staging memory with the pipelines' `pool_bytes`.
+    pub fn new(pool_bytes: usize) -> Self {
         Self {
-            permits: Semaphore::new(concurrency),
-            permit_timeout: COPY_PERMIT_TIMEOUT.scaled(),
+            staging_memory: UserShares::with_reserve((pool_bytes / 2).max(STAGING_BYTES_MIN)),
         }
     }
 
-    async fn acquire_permit(&self) -> Result<SemaphorePermit<'_>, OpError> {
-        let acquire_result = timeout(self.permit_timeout, self.permits.acquire()).await;
-        acquire_result
-            .ok()
-            .and_then(Result::ok)
-            .ok_or(OpError::Write(WriteError::Overloaded))
+    fn staging_for(&self, user: String, copy_bytes: u64) -> Staging {
+        Staging {
+            memory: self.staging_memory.clone(),
+            queue: (user, copy_bytes <= SHARD_BYTES_MAX as u64),
+            reservation: None,
+        }
     }
 
-    /// Waits for a permit, and then copies the object. `make_target` receives the source's metadata
-    /// and returns the [`CopyTarget`].
+    /// Copies an object. `make_target` receives the source's metadata and returns the
+    /// [`CopyTarget`].
     ///
     /// Returns the result of the write, and the source's version id if it has one.
-    pub async fn copy_with_permit<F>(
+    pub async fn copy<F>(
         &self,
         backend: &dyn Backend,
         copy_source: &CopySourceSpec,
@@ -134,82 +138,67 @@ impl CopyLimiter {
         F: FnOnce(&Manifest, &Attributes) -> Result<CopyTarget, OpError> + Send,
     {
         write_access_request.authorize_with_refresh(backend).await?;
-        let _permit = self.acquire_permit().await?;
-        run_copy(
+        let open_result = open(
             backend,
-            copy_source,
-            write_access_request,
-            encryption,
-            make_target,
+            &copy_source.read_access_request,
+            &copy_source.key,
+            copy_source.version,
+            copy_source.range,
         )
-        .await
-    }
-}
-
-async fn run_copy<F>(
-    backend: &dyn Backend,
-    copy_source: &CopySourceSpec,
-    write_access_request: &AccessRequest,
-    encryption: &WriteEncryption,
-    make_target: F,
-) -> Result<(PutResult, Option<VersionId>), OpError>
-where
-    F: FnOnce(&Manifest, &Attributes) -> Result<CopyTarget, OpError> + Send,
-{
-    let open_result = open(
-        backend,
-        &copy_source.read_access_request,
-        &copy_source.key,
-        copy_source.version,
-        copy_source.range,
-    )
-    .await;
-    let mut source_object = open_result.map_err(|error| match error {
-        ReadError::DeleteMarker { has_version_id: true, .. } => {
-            let message =
-                "The source of a copy request may not specifically refer to a delete marker by \
-                 version id.";
-            OpError::InvalidRequest(message.to_owned())
-        }
-        error => error.into(),
-    })?;
-    unlock_for_read(
-        backend,
-        &copy_source.read_access_request,
-        &mut source_object,
-        copy_source.customer_key.as_ref(),
-        ReadScope::Data,
-    )
-    .await?;
-    if copy_source.conditions.evaluate(&source_object.manifest) != PreconditionOutcome::Satisfied {
-        return Err(OpError::PreconditionFailed);
-    }
-    let (start, end) = source_object.range;
-    if end - start > PUT_BYTES_MAX {
-        let message = format!(
-            "The specified copy source is larger than the maximum allowable size for a copy \
-             source: {PUT_BYTES_MAX}"
-        );
-        return Err(OpError::InvalidRequest(message));
-    }
-    let target = make_target(&source_object.manifest, &source_object.attributes)?;
-    let mut relay_source = RelaySource::new(source_object.body, end - start, target.checksum_kinds);
-    relay_source.prefetch_to_heap(STRIPE_DATA_BYTES_MAX).await?;
-    let copy_access_request = write_access_request.with_event_kind(EventKind::Copy);
-    match encryption
-        .store(
+        .await;
+        let mut source_object = open_result.map_err(|error| match error {
+            ReadError::DeleteMarker { has_version_id: true, .. } => {
+                let message =
+                    "The source of a copy request may not specifically refer to a delete marker by \
+                     version id.";
+                OpError::InvalidRequest(message.to_owned())
+            }
+            error => error.into(),
+        })?;
+        unlock_for_read(
             backend,
-            &copy_access_request,
-            target.destination,
-            &mut relay_source,
+            &copy_source.read_access_request,
+            &mut source_object,
+            copy_source.customer_key.as_ref(),
+            ReadScope::Data,
         )
-        .await
-    {
-        Ok(mut put_result) => {
-            put_result.transports.extend(source_object.transports);
-            Ok((put_result, source_object.version_id))
+        .await?;
+        if copy_source.conditions.evaluate(&source_object.manifest)
+            != PreconditionOutcome::Satisfied
+        {
+            return Err(OpError::PreconditionFailed);
         }
-        Err(error) => Err(relay_source.root_cause(error)),
+        let (start, end) = source_object.range;
+        if end - start > PUT_BYTES_MAX {
+            let message = format!(
+                "The specified copy source is larger than the maximum allowable size for a copy \
+                 source: {PUT_BYTES_MAX}"
+            );
+            return Err(OpError::InvalidRequest(message));
+        }
+        let target = make_target(&source_object.manifest, &source_object.attributes)?;
+        let mut relay_source =
+            RelaySource::new(source_object.body, end - start, target.checksum_kinds);
+        let user = write_access_request
+            .requester()
+            .share_name(&backend.config());
+        relay_source.staging = Some(self.staging_for(user, end - start));
+        let copy_access_request = write_access_request.with_event_kind(EventKind::Copy);
+        match encryption
+            .store(
+                backend,
+                &copy_access_request,
+                target.destination,
+                &mut relay_source,
+            )
+            .await
+        {
+            Ok(mut put_result) => {
+                put_result.transports.extend(source_object.transports);
+                Ok((put_result, source_object.version_id))
+            }
+            Err(error) => Err(relay_source.root_cause(error)),
+        }
     }
 }
 
@@ -217,7 +206,12 @@ where
 /// `ObjectSource`).
 pub struct RelaySource {
     stream: Box<dyn BodyStream>,
+    /// Read before `buffered_data`.
+    staged_data: Bytes,
+    /// The rest of the stream's latest chunk.
     buffered_data: Bytes,
+    /// Without it, data is relayed as it arrives.
+    staging: Option<Staging>,
     total_bytes: u64,
     bytes_read: u64,
     hashers: Option<MultiChecksumHasher>,
@@ -234,7 +228,9 @@ impl RelaySource {
     ) -> Self {
         Self {
             stream,
+            staged_data: Bytes::new(),
             buffered_data: Bytes::new(),
+            staging: None,
             total_bytes,
             bytes_read: 0,
             hashers: Some(MultiChecksumHasher::new(checksum_kinds)),
@@ -248,21 +244,42 @@ impl RelaySource {
         self.read_error.map_or(write_error.into(), OpError::Read)
     }
 
-    /// Reads at least `prefetch_bytes` bytes into a heap buffer, or all the data if it is shorter.
-    /// The GET pipeline can then free its own buffers for that data.
-    async fn prefetch_to_heap(&mut self, prefetch_bytes: usize) -> Result<(), ReadError> {
-        let prefetch_bytes = usize::try_from(self.total_bytes)
-            .unwrap_or(usize::MAX)
-            .min(prefetch_bytes);
-        let mut prefetched_data = Vec::with_capacity(prefetch_bytes);
-        while prefetched_data.len() < prefetch_bytes {
-            let Some(chunk) = self.stream.next().await else {
-                break;
-            };
-            prefetched_data.extend_from_slice(&chunk?);
+    /// Ensures that the next `bytes` bytes are on the heap, or all the data if it is shorter.
+    async fn stage(&mut self, bytes: usize) -> Result<(), ReadError> {
+        let bytes = (self.total_bytes - self.bytes_read).min(bytes as u64) as usize;
+        let Some(staging) = &mut self.staging else {
+            return Ok(());
+        };
+        if self.staged_data.len() >= bytes {
+            return Ok(());
         }
-        self.buffered_data = prefetched_data.into();
+        // Something is left only after a stripe was cut short.
+        let mut data = std::mem::take(&mut self.staged_data).to_vec();
+        staging.reservation = None;
+        let acquire_future = staging.memory.acquire_many(staging.queue.clone(), bytes);
+        let acquire_result = timeout(STAGING_TIMEOUT, acquire_future).await;
+        staging.reservation = Some(acquire_result.map_err(|_| ReadError::Overloaded)?);
+        data.reserve_exact(bytes - data.len());
+        while data.len() < bytes {
+            if self.buffered_data.is_empty() {
+                let Some(chunk) = self.stream.next().await else {
+                    break;
+                };
+                self.buffered_data = chunk?;
+            }
+            data.extend_from_slice(&take_prefix(&mut self.buffered_data, bytes - data.len()));
+        }
+        self.staged_data = data.into();
         Ok(())
+    }
+}
+
+/// Unlike `Bytes::split_to`, leaves no reference to the allocation once `data` is used up.
+fn take_prefix(data: &mut Bytes, len_max: usize) -> Bytes {
+    if data.len() <= len_max {
+        std::mem::take(data)
+    } else {
+        data.split_to(len_max)
     }
 }
 
@@ -272,8 +289,15 @@ impl ObjectSource for RelaySource {
         self.total_bytes
     }
 
+    async fn prefetch(&mut self, bytes: usize) -> Result<(), SourceError> {
+        self.stage(bytes).await.map_err(|error| {
+            self.read_error = Some(error);
+            SourceError::Truncated
+        })
+    }
+
     async fn read(&mut self, buffer: &mut [u8]) -> Result<usize, SourceError> {
-        while self.buffered_data.is_empty() {
+        while self.staged_data.is_empty() && self.buffered_data.is_empty() {
             match self.stream.next().await {
                 Some(Ok(chunk)) => self.buffered_data = chunk,
                 Some(Err(error)) => {
@@ -284,9 +308,16 @@ impl ObjectSource for RelaySource {
                 None => return Err(SourceError::Truncated),
             }
         }
-        let chunk = self
-            .buffered_data
-            .split_to(self.buffered_data.len().min(buffer.len()));
+        let chunk = if self.staged_data.is_empty() {
+            take_prefix(&mut self.buffered_data, buffer.len())
+        } else {
+            take_prefix(&mut self.staged_data, buffer.len())
+        };
+        if self.staged_data.is_empty()
+            && let Some(staging) = &mut self.staging
+        {
+            staging.reservation = None;
+        }
         let (filled_buffer, _) = buffer.split_at_mut(chunk.len());
         filled_buffer.copy_from_slice(&chunk);
         if let Some(hashers) = &mut self.hashers {
@@ -370,50 +401,63 @@ mod tests {
         );
     }
 
-    #[tokio::test]
-    async fn prefetched_bytes_come_first() {
-        for prefetch_bytes in [0, 1, 8, 100] {
-            let mut relay_source = RelaySource::new(
-                Box::new(MockBodyStream(vec![Ok("hello "), Ok("wo"), Ok("rld")])),
-                11,
-                Vec::new(),
-            );
-            relay_source.prefetch_to_heap(prefetch_bytes).await.unwrap();
-            assert!(relay_source.buffered_data.len() >= prefetch_bytes.min(11));
-            assert_eq!(
-                read_to_end(&mut relay_source).await.unwrap(),
-                b"hello world"
-            );
+    fn staged_source(
+        copier: &Copier,
+        user: &str,
+        size: usize,
+        chunks: Vec<Result<&'static str, ReadError>>,
+    ) -> RelaySource {
+        RelaySource {
+            staging: Some(copier.staging_for(user.to_owned(), size as u64)),
+            ..RelaySource::new(Box::new(MockBodyStream(chunks)), size as u64, Vec::new())
         }
-        let mut relay_source = RelaySource::new(
-            Box::new(MockBodyStream(vec![Err(ReadError::Overloaded)])),
-            11,
-            Vec::new(),
-        );
+    }
+
+    #[tokio::test]
+    async fn staged_bytes_keep_their_order_and_release_their_memory() {
+        let copier = Copier::new(0);
+        for prefetch_bytes in [1, 4, 8, 100] {
+            let chunks = vec![Ok("hello "), Ok("wo"), Ok("rld")];
+            let mut relay_source = staged_source(&copier, "ann", 11, chunks);
+            let mut data = Vec::new();
+            while data.len() < 11 {
+                relay_source.prefetch(prefetch_bytes).await.unwrap();
+                let staged_bytes = prefetch_bytes.min(11 - data.len());
+                assert_eq!(relay_source.staged_data.len(), staged_bytes);
+                let mut buffer = [0; 3];
+                let len = relay_source.read(&mut buffer).await.unwrap();
+                data.extend_from_slice(&buffer[..len]);
+            }
+            assert_eq!(data, b"hello world");
+            assert_eq!(copier.staging_memory.free_units(), STAGING_BYTES_MIN);
+        }
+        let mut relay_source = staged_source(&copier, "ann", 11, vec![Err(ReadError::NoSuchKey)]);
+        let error = relay_source.prefetch(9).await.unwrap_err();
         assert!(matches!(
-            relay_source.prefetch_to_heap(9).await,
-            Err(ReadError::Overloaded)
+            relay_source.root_cause(error.into()),
+            OpError::Read(ReadError::NoSuchKey)
         ));
     }
 
     #[tokio::test]
-    async fn queued_copy_times_out_while_limit_is_reached() {
-        let limiter = CopyLimiter {
-            permit_timeout: Duration::from_millis(50),
-            ..CopyLimiter::new(COPY_MEMORY_BYTES)
+    async fn stalled_large_copies_delay_neither_small_ones_nor_other_users() {
+        let copier = Copier::new(0);
+        let start_copy = |user, size| {
+            let mut relay_source = staged_source(&copier, user, size, vec![Ok("x")]);
+            Box::pin(async move {
+                relay_source.prefetch(STRIPE_DATA_BYTES_MAX).await.unwrap();
+                relay_source
+            })
         };
-        let permit = limiter.acquire_permit().await.unwrap();
-        assert!(matches!(
-            limiter.acquire_permit().await,
-            Err(OpError::Write(WriteError::Overloaded))
-        ));
-        drop(permit);
-        assert!(limiter.acquire_permit().await.is_ok());
-        assert_eq!(
-            CopyLimiter::new(usize::MAX).permits.available_permits(),
-            CONCURRENT_COPIES_MAX
-        );
-        assert_eq!(CopyLimiter::new(0).permits.available_permits(), 1);
+        let mut large_copies = Vec::from_iter((0..20).map(|_| start_copy("ann", 1 << 30)));
+        let stalled_copies: Vec<_> = large_copies
+            .iter_mut()
+            .filter_map(futures::FutureExt::now_or_never)
+            .collect();
+        assert_eq!(stalled_copies.len(), 7);
+        for (user, size) in [("ann", 5), ("bob", 5), ("bob", 1 << 30)] {
+            assert!(futures::poll!(start_copy(user, size)).is_ready());
+        }
     }
 
     #[tokio::test]

@@ -38,6 +38,9 @@ use tenfour_access::{
 use tenfour_metadata_client::api::{Config, User};
 use tenfour_types::BucketName;
 
+/// The name under which all anonymous requests count as one user.
+pub const ANONYMOUS_SHARE_NAME: &str = "*";
+
 /// Supplies a request's IAM condition keys. Called only if there are policies to evaluate.
 pub trait ConditionKeySource: Send + Sync {
     fn add_to_context(&self, context: &mut ConditionContext);
@@ -310,6 +313,14 @@ impl Requester {
                 .or(principal.role_arn.as_ref())
         });
         name.unwrap_or(&self.access_key).clone()
+    }
+
+    /// Returns the name of the [`Share`](crate::share::Share) that applies to this requester.
+    pub fn share_name(&self, config: &Config) -> String {
+        if self.is_anonymous() {
+            return ANONYMOUS_SHARE_NAME.to_owned();
+        }
+        self.account_name(config)
     }
 
     pub fn is_root(&self, config: &Config) -> bool {

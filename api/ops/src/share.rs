@@ -1,5 +1,5 @@
 //! A user's weight and ceilings. They are stored among the IAM documents, as `share/ACCOUNT`, with
-//! the name from [`Requester::account_name`](crate::requester::Requester::account_name).
+//! the name from [`Requester::share_name`](crate::requester::Requester::share_name).
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -47,7 +47,7 @@ impl Share {
 
 /// A hash of an account name, equal on all gateways. The default stands for the cluster's own work,
 /// whose account name is empty.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct AccountId(pub u64);
 
 impl AccountId {

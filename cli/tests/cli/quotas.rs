@@ -248,6 +248,15 @@ fn concurrent_writes_fill_quota_without_exceeding_it() {
         );
         run_admin_expecting_success(&cluster, &["quota", "remove", "--user", "ann"]);
         assert!(!run_admin_expecting_success(&cluster, &["quota", "show"]).contains("ann"));
+
+        let set_for_anonymous =
+            |flag| run_admin(&cluster, &["quota", "set", "--user", "*", flag, "73"]);
+        assert!(!set_for_anonymous("--objects").0);
+        let (_, output) = set_for_anonymous("--requests-per-second");
+        assert!(
+            output.contains("user *") && output.contains("73"),
+            "{output}"
+        );
     });
 }
 

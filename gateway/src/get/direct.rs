@@ -143,7 +143,9 @@ impl ObjectReader {
 
     fn next_direct_range(&self, segment: &Segment) -> Range<usize> {
         let window_bytes = self.gateway.state.direct_reads.window_bytes as usize;
-        self.plan_next_step(segment, STRIPE_DATA_BYTES_MAX.min(window_bytes))
+        let shares = &self.gateway.state.shares;
+        let turn_bytes = shares.read_turn_bytes(self.user_flow.account) as usize;
+        self.plan_next_step(segment, turn_bytes.min(window_bytes))
             .stored_range
     }
 

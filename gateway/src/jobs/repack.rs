@@ -24,6 +24,7 @@ use tenfour_metadata_client::api::queries;
 use tenfour_metadata_client::jobs::JobKind;
 use tenfour_ops::OpError;
 use tenfour_ops::counters::increment;
+use tenfour_ops::share::AccountId;
 use tenfour_ops::transfer::{BodyStream as _, ReadRange, WriteError};
 use tenfour_types::level::{REPACKING_LEVEL, SPACE_RECOVERY_LEVEL};
 use tenfour_types::{Checksum, ChecksumKind, MetaGroupId};
@@ -213,7 +214,7 @@ impl Gateway {
         let size = opened_object.manifest.size;
         let mut small_object = self
             .packer
-            .reserve_object_buffer(size, data_key.as_ref())
+            .reserve_object_buffer(AccountId::default(), size, data_key.as_ref())
             .await?
             .ok_or(WriteError::Overloaded)?;
         let mut unfilled_bytes = small_object.bytes.as_mut_slice();

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tenfour_ops::share::{AccountId, Share};
 use tenfour_types::Scaled as _;
-use tenfour_types::limits::STRIPE_DATA_BYTES_MAX;
+use tenfour_types::limits::{SHARD_BYTES_MAX, STRIPE_DATA_BYTES_MAX};
 use tokio::time::Instant;
 
 const SLOTS_PER_CORE: usize = 2;
@@ -34,8 +34,12 @@ const STARVATION_TIMEOUT: Duration = Duration::from_millis(500);
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(1);
 /// Slots also become free as time passes, so a waiting user checks at this interval.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// A request that would wait longer for a ceiling is rejected.
-const ADMISSION_DELAY_MAX: Duration = Duration::from_secs(10);
+/// A request that would wait longer for a ceiling is rejected. Clients that limit their concurrency
+/// stay far below this.
+const BACKLOG_MAX: Duration = Duration::from_mins(4);
+/// Under a ceiling, turns are shortened so that all of a user's uploads get one within this time.
+/// Clients time out if the gateway accepts no data for 30 to 60 s.
+const WRITE_ROUND_SECONDS: u64 = 5;
 
 /// A stripe cannot be preempted, and takes as long as many small reads. Each small read therefore
 /// keeps some slots free for the next one, for a time that adds up to a limit.
@@ -78,6 +82,28 @@ pub(super) enum Blocked {
     ByOtherUsers,
 }
 
+/// Work that waits, and has not been charged yet.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Backlog {
+    pub(super) requests: u64,
+    pub(super) turns: u64,
+    pub(super) bytes: u64,
+}
+
+impl Backlog {
+    pub(super) fn add(&mut self, other: Self) {
+        self.requests += other.requests;
+        self.turns += other.turns;
+        self.bytes += other.bytes;
+    }
+
+    pub(super) fn remove(&mut self, other: Self) {
+        self.requests -= other.requests;
+        self.turns -= other.turns;
+        self.bytes -= other.bytes;
+    }
+}
+
 struct RunningTurn {
     work: Work,
     started_at: Instant,
@@ -87,8 +113,10 @@ struct RunningTurn {
 
 pub(super) struct Account {
     /// Orders the user's waiting turns. Only the holder polls the ledger.
-    pub(super) queue: Arc<tokio::sync::Mutex<()>>,
-    pub(super) queued_bytes: u64,
+    pub(super) turn_queue: Arc<tokio::sync::Mutex<()>>,
+    /// Likewise for new requests.
+    pub(super) request_queue: Arc<tokio::sync::Mutex<()>>,
+    pub(super) backlog: Backlog,
     virtual_time: u64,
     turns: BTreeMap<u64, RunningTurn>,
     last_started_at: Instant,
@@ -118,6 +146,39 @@ impl Account {
         }
     }
 
+    /// Whether new requests must be rejected, because the user's ceilings cannot catch up.
+    pub(super) fn is_backlog_full(&mut self, share: Share, now: Instant) -> bool {
+        self.request_ceiling
+            .set_rate(share.requests_per_second, now);
+        self.byte_ceiling.set_rate(share.bytes_per_second, now);
+        self.request_ceiling.delay(self.backlog.requests, now) > BACKLOG_MAX
+            || self.byte_ceiling.delay(self.backlog.bytes, now) > BACKLOG_MAX
+    }
+
+    /// Charges requests that may start now. Otherwise returns how long they must wait, and charges
+    /// nothing, so that a client that gives up and retries does not pay twice.
+    pub(super) fn try_admit(
+        &mut self,
+        share: Share,
+        request_count: u64,
+        now: Instant,
+    ) -> Result<(), Duration> {
+        self.request_ceiling
+            .set_rate(share.requests_per_second, now);
+        let delay = self.request_ceiling.delay(0, now);
+        if !delay.is_zero() {
+            return Err(delay);
+        }
+        self.request_ceiling.charge(request_count, now);
+        Ok(())
+    }
+
+    /// Returns the maximum length of a write's next turn under a ceiling.
+    pub(super) fn write_turn_bytes(&self, bytes_per_second: u64) -> u64 {
+        let round_bytes = bytes_per_second.saturating_mul(WRITE_ROUND_SECONDS);
+        (round_bytes / (self.backlog.turns + 1)).max(SHARD_BYTES_MAX as u64)
+    }
+
     fn busy_turn_count(&self, now: Instant) -> usize {
         self.recent_turns(now).filter(|turn| turn.is_busy).count()
     }
@@ -137,7 +198,7 @@ impl Account {
 
     fn can_be_forgotten(&self, now: Instant) -> bool {
         now >= self.active_until + CLEANUP_INTERVAL
-            && self.queued_bytes == 0
+            && self.backlog == Backlog::default()
             && self.turns.is_empty()
             && self.byte_ceiling.is_drained(now)
             && self.request_ceiling.is_drained(now)
@@ -177,8 +238,9 @@ impl Ledger {
                 .unwrap_or(0);
         }
         let account = self.accounts.entry(id).or_insert_with(|| Account {
-            queue: Arc::default(),
-            queued_bytes: 0,
+            turn_queue: Arc::default(),
+            request_queue: Arc::default(),
+            backlog: Backlog::default(),
             virtual_time,
             turns: BTreeMap::new(),
             last_started_at: now,
@@ -192,27 +254,6 @@ impl Ledger {
         });
         account.virtual_time = account.virtual_time.max(self.virtual_time_min);
         account
-    }
-
-    /// Charges new requests, and returns how long they must wait. Returns `None` to reject them.
-    pub(super) fn admit(
-        &mut self,
-        id: AccountId,
-        share: Share,
-        request_count: u64,
-        now: Instant,
-    ) -> Option<Duration> {
-        let account = self.account(id, now);
-        account
-            .request_ceiling
-            .set_rate(share.requests_per_second, now);
-        account.byte_ceiling.set_rate(share.bytes_per_second, now);
-        let delay = account.request_ceiling.delay(0, now);
-        if delay.max(account.byte_ceiling.delay(account.queued_bytes, now)) > ADMISSION_DELAY_MAX {
-            return None;
-        }
-        account.request_ceiling.charge(request_count, now);
-        Some(delay)
     }
 
     pub(super) fn check(

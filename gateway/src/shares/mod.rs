@@ -11,7 +11,7 @@ mod tests;
 pub(crate) use ledger::Work;
 
 use crate::memory::UserFlow;
-use ledger::{Blocked, Ledger, POLL_INTERVAL};
+use ledger::{Backlog, Blocked, Ledger, POLL_INTERVAL};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -29,9 +29,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// After this time a turn starts regardless of other users, so weights never fail a request.
 const WEIGHT_WAIT_MAX: Duration = Duration::from_secs(10);
-/// Rarely reached, because new requests are rejected at a much shorter backlog.
-const TURN_TIMEOUT: Duration = Duration::from_mins(5);
-/// How soon a waiting turn notices that its ceiling was changed.
+/// Rarely reached, because new requests are rejected at a shorter backlog.
+const WAIT_TIMEOUT: Duration = Duration::from_mins(5);
+/// How soon a waiting request notices that its ceiling was changed.
 const CEILING_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(crate) struct ShareScheduler {
@@ -82,6 +82,15 @@ impl ShareScheduler {
         (rate / 10).clamp(SHARD_BYTES_MAX as u64, STRIPE_DATA_BYTES_MAX as u64)
     }
 
+    /// Returns the maximum length of a writer's next turn, if its user has a ceiling.
+    pub(crate) fn write_turn_bytes(&self, flow: UserFlow) -> Option<u64> {
+        flow.weight?;
+        let rate = self.share(flow.account).bytes_per_second?;
+        let mut ledger = self.ledger.lock();
+        let entry = ledger.account(flow.account, Instant::now());
+        Some(entry.write_turn_bytes(rate))
+    }
+
     /// Implements [`tenfour_ops::Backend::wait_for_ceilings`].
     pub(crate) async fn admit(
         &self,
@@ -89,21 +98,49 @@ impl ShareScheduler {
         request_count: usize,
     ) -> Result<(), Rejection> {
         let share = self.share(account);
-        let delay = self
+        let now = Instant::now();
+        let is_backlog_full = self
             .ledger
             .lock()
-            .admit(account, share, request_count as u64, Instant::now());
-        let Some(delay) = delay else {
+            .account(account, now)
+            .is_backlog_full(share, now);
+        let wait_future = self.wait_and_admit(account, request_count as u64);
+        if is_backlog_full || timeout(WAIT_TIMEOUT, wait_future).await.is_err() {
             increment(&self.counters.throttled_rejections);
             return Err(slow_down_with_reason(
-                "this user is over its ceiling of bytes or requests per second",
+                "this user is minutes behind its ceiling of bytes or requests per second",
             ));
-        };
-        if !delay.is_zero() {
-            add_time(&self.counters.throttled_ceiling_nanos, delay);
-            sleep(delay).await;
         }
         Ok(())
+    }
+
+    async fn wait_and_admit(&self, account: AccountId, request_count: u64) {
+        let backlog = Backlog {
+            requests: request_count,
+            ..Backlog::default()
+        };
+        let _queued = QueuedWork::new(&self.ledger, account, backlog);
+        let queue = self
+            .ledger
+            .lock()
+            .account(account, Instant::now())
+            .request_queue
+            .clone();
+        let _head_of_queue = queue.lock().await;
+        loop {
+            let share = self.share(account);
+            let now = Instant::now();
+            let result =
+                self.ledger
+                    .lock()
+                    .account(account, now)
+                    .try_admit(share, request_count, now);
+            let Err(delay) = result else {
+                return;
+            };
+            sleep(delay.min(CEILING_POLL_INTERVAL)).await;
+            add_time(&self.counters.throttled_ceiling_nanos, now.elapsed());
+        }
     }
 
     /// Records the metadata lookup before a read, which other users delay as much as the read itself.
@@ -128,7 +165,7 @@ impl ShareScheduler {
             return Ok(Turn(None));
         }
         let result = Box::pin(timeout(
-            TURN_TIMEOUT,
+            WAIT_TIMEOUT,
             self.wait_and_start(flow.account, work),
         ))
         .await;
@@ -141,17 +178,18 @@ impl ShareScheduler {
 
     async fn wait_and_start(&self, account: AccountId, work: Work) -> u64 {
         let queued_at = Instant::now();
-        let queue = {
-            let mut ledger = self.ledger.lock();
-            let entry = ledger.account(account, queued_at);
-            entry.queued_bytes += work.bytes();
-            entry.queue.clone()
+        let backlog = Backlog {
+            requests: 0,
+            turns: 1,
+            bytes: work.bytes(),
         };
-        let _queued = QueuedWork {
-            ledger: &self.ledger,
-            account,
-            work,
-        };
+        let _queued = QueuedWork::new(&self.ledger, account, backlog);
+        let queue = self
+            .ledger
+            .lock()
+            .account(account, queued_at)
+            .turn_queue
+            .clone();
         let _head_of_queue = queue.lock().await;
         loop {
             let turn_finished = self.turn_finished.notified();
@@ -188,7 +226,22 @@ fn add_time(counter: &AtomicU64, time: Duration) {
 struct QueuedWork<'a> {
     ledger: &'a Mutex<Ledger>,
     account: AccountId,
-    work: Work,
+    backlog: Backlog,
+}
+
+impl<'a> QueuedWork<'a> {
+    fn new(ledger: &'a Mutex<Ledger>, account: AccountId, backlog: Backlog) -> Self {
+        ledger
+            .lock()
+            .account(account, Instant::now())
+            .backlog
+            .add(backlog);
+        Self {
+            ledger,
+            account,
+            backlog,
+        }
+    }
 }
 
 impl Drop for QueuedWork<'_> {
@@ -196,7 +249,8 @@ impl Drop for QueuedWork<'_> {
         self.ledger
             .lock()
             .account(self.account, Instant::now())
-            .queued_bytes -= self.work.bytes();
+            .backlog
+            .remove(self.backlog);
     }
 }
 

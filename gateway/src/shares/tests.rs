@@ -1,7 +1,7 @@
 //! Runs the ledger on a simulated clock, against a server that divides its rate equally among the
 //! running turns, as a saturated CPU does.
 
-use super::ledger::{Blocked, Ledger, Work};
+use super::ledger::{Backlog, Blocked, Ledger, Work};
 use std::time::Duration;
 use tenfour_ops::share::{AccountId, Share};
 use tokio::time::Instant;
@@ -161,28 +161,80 @@ fn turns_that_wait_for_a_client_or_hang_hold_nobody_back() {
 }
 
 #[test]
-fn requests_over_a_ceiling_are_delayed_and_then_rejected() {
+fn waiting_requests_are_charged_only_when_they_start() {
     let now = Instant::now();
     let mut ledger = Ledger::new(2, now);
-    let id = AccountId(1);
+    let account = ledger.account(AccountId(1), now);
     let share = Share {
         requests_per_second: Some(10),
+        ..Share::default()
+    };
+    let seconds = Duration::from_secs;
+    assert_eq!(account.try_admit(share, 30, now), Ok(()));
+    for _ in 0..100 {
+        assert_eq!(account.try_admit(share, 1, now), Err(seconds(2)));
+    }
+    assert_eq!(account.try_admit(share, 100, now + seconds(2)), Ok(()));
+    assert_eq!(
+        account.try_admit(Share::default(), 1, now + seconds(2)),
+        Ok(())
+    );
+}
+
+#[test]
+fn only_a_backlog_of_minutes_is_rejected() {
+    let now = Instant::now();
+    let mut ledger = Ledger::new(2, now);
+    let account = ledger.account(AccountId(1), now);
+    let share = Share {
+        requests_per_second: Some(1),
         bytes_per_second: Some(MIB),
         weight: None,
     };
-    let seconds = Duration::from_secs;
-    assert_eq!(ledger.admit(id, share, 30, now), Some(seconds(0)));
-    assert_eq!(ledger.admit(id, share, 100, now), Some(seconds(2)));
-    assert_eq!(ledger.admit(id, share, 1, now), None);
-    assert_eq!(
-        ledger.admit(id, share, 1, now + seconds(5)),
-        Some(seconds(7))
-    );
-    let later = now + seconds(60);
-    ledger.account(id, later).queued_bytes = 12 * MIB;
-    assert_eq!(ledger.admit(id, share, 1, later), None);
-    assert_eq!(
-        ledger.admit(id, Share::default(), 1, later),
-        Some(seconds(0))
-    );
+    for (requests, bytes, is_full) in [
+        (200, 200 * MIB, false),
+        (300, 0, true),
+        (0, 300 * MIB, true),
+    ] {
+        account.backlog = Backlog {
+            requests,
+            turns: 1,
+            bytes,
+        };
+        assert_eq!(account.is_backlog_full(share, now), is_full);
+        assert!(!account.is_backlog_full(Share::default(), now));
+    }
+}
+
+/// Clients time out after 30 s or more without progress.
+#[test]
+fn concurrent_uploads_all_progress_within_their_ceiling() {
+    for (rate, upload_count) in [(MIB, 10), (2 * MIB, 16), (20 * MIB, 256)] {
+        let started_at = Instant::now();
+        let mut now = started_at;
+        let mut ledger = Ledger::new(2, now);
+        let id = AccountId(1);
+        let share = Share {
+            bytes_per_second: Some(rate),
+            ..Share::default()
+        };
+        let mut queue = std::collections::VecDeque::new();
+        let mut total_bytes = 0;
+        for _ in 0..3 * upload_count {
+            while queue.len() < upload_count {
+                let account = ledger.account(id, now);
+                account.backlog.turns = queue.len() as u64;
+                queue.push_back((now, account.write_turn_bytes(rate).min(STRIPE.bytes())));
+            }
+            if let Err(Blocked::ByCeiling(delay)) = ledger.check(id, share, now) {
+                now += delay;
+            }
+            let (queued_at, bytes) = queue.pop_front().unwrap();
+            assert!(now - queued_at < Duration::from_secs(30));
+            assert!(total_bytes as f64 <= rate as f64 * ((now - started_at).as_secs_f64() + 1.01));
+            let number = ledger.start(id, share, Work::Write(bytes), now);
+            ledger.finish(id, number, now);
+            total_bytes += bytes;
+        }
+    }
 }

@@ -2,12 +2,9 @@
 //! The front end must normalize them first.
 
 use crate::support::client::{TestRequest, TestResponse, send_on_new_connection};
-use crate::support::rdma_front::eventually;
 use crate::support::{ALICE, BOB, ModelServer};
 use aws_lc_rs::digest::{self, SHA256};
 use hyper::StatusCode;
-use std::sync::atomic::Ordering::Relaxed;
-use tokio::task::JoinSet;
 
 /// Nonstandard HTTP dates, as the AWS SDKs for Java and Rust format them.
 const NONSTANDARD_DATES: [&str; 2] = [
@@ -185,44 +182,6 @@ async fn response_expires_accepts_all_date_formats() {
             );
         }
     }
-    server.stop().await;
-}
-
-#[tokio::test]
-async fn copy_with_normalized_date_header_respects_concurrency_limit() {
-    let server = start_server_with_bucket().await;
-    send_ok(
-        &server,
-        TestRequest::new("PUT", "/photos/k", ALICE).body("hello"),
-    )
-    .await;
-    let model = server.model.clone();
-    let address = server.address;
-    let copy_request = |destination_path: &str| {
-        TestRequest::new("PUT", destination_path, ALICE).header("x-amz-copy-source", "/photos/k")
-    };
-    let mut copy_tasks = JoinSet::new();
-    // Start four copies that hang, to reach the limit on concurrent copies.
-    for destination_path in ["/photos/1", "/photos/2", "/photos/3", "/photos/4"] {
-        model.hang_next_write.store(true, Relaxed);
-        let hanging_copy_request = copy_request(destination_path);
-        copy_tasks.spawn(async move { hanging_copy_request.send(address).await });
-        eventually("a copy hangs", || !model.hang_next_write.load(Relaxed)).await;
-    }
-    let copy_with_nonstandard_date = copy_request("/photos/odd")
-        .header("x-amz-copy-source-if-modified-since", NONSTANDARD_DATES[0]);
-    copy_tasks.spawn(async move { copy_with_nonstandard_date.send(address).await });
-    // Send other requests to give the fifth copy time to run. If it bypassed the limit, it would
-    // finish before they do.
-    for _ in 0..30 {
-        send_ok(&server, TestRequest::new("HEAD", "/photos/k", ALICE)).await;
-    }
-    assert_eq!(
-        model.object_and_upload_counts(),
-        (5, 0),
-        "the copy with a nonstandard date header bypassed the limit on concurrent copies"
-    );
-    copy_tasks.shutdown().await;
     server.stop().await;
 }
 

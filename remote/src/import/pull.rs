@@ -80,15 +80,8 @@ impl Import {
         max_wait: Duration,
     ) -> Result<(), ImportError> {
         let deadline = Instant::now() + max_wait;
-        let Ok(Ok(permit)) = timeout_at(
-            deadline,
-            self.shared_state
-                .on_demand_pull_permits
-                .clone()
-                .acquire_owned(),
-        )
-        .await
-        else {
+        let permits = &self.shared_state.on_demand_pull_permits;
+        let Ok(permit) = timeout_at(deadline, permits.acquire_many(self.bucket.id, 1)).await else {
             return Err(ImportError::InProgress);
         };
         let import = self.clone();

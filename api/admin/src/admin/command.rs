@@ -20,7 +20,7 @@ use std::time::Duration;
 use tenfour_ops::requester::RequestContext;
 use tenfour_ops::user_shares::UserShares;
 use tokio::runtime::Handle;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tokio::task::{block_in_place, spawn_blocking};
 use tokio::time::{Interval, MissedTickBehavior, interval};
 
@@ -36,22 +36,16 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 const COMMAND_FAILED_CODE: &str = "CommandFailed";
 
 /// Limits the number of running commands.
-#[derive(Default)]
 pub struct CommandLimiter {
-    read_only_slots: CommandSlots,
-    mutating_slots: CommandSlots,
+    read_only_slots: Arc<UserShares>,
+    mutating_slots: Arc<UserShares>,
 }
 
-struct CommandSlots {
-    permits: Arc<Semaphore>,
-    user_shares: Arc<UserShares>,
-}
-
-impl Default for CommandSlots {
+impl Default for CommandLimiter {
     fn default() -> Self {
         Self {
-            permits: Arc::new(Semaphore::new(RUNNING_COMMANDS_MAX)),
-            user_shares: UserShares::with_reserve(RUNNING_COMMANDS_MAX),
+            read_only_slots: UserShares::with_reserve(RUNNING_COMMANDS_MAX),
+            mutating_slots: UserShares::with_reserve(RUNNING_COMMANDS_MAX),
         }
     }
 }
@@ -83,8 +77,7 @@ impl CommandLimiter {
         } else {
             &self.mutating_slots
         };
-        let permit = slots.permits.clone().try_acquire_owned().ok();
-        let permit = permit.zip(slots.user_shares.try_acquire(user)).ok_or_else(|| {
+        let permit = slots.try_acquire(user).ok_or_else(|| {
             let message = "This gateway is already running too many admin commands of this kind. Try again later.";
             ApiError::new("SlowDown", 503, message)
         })?;

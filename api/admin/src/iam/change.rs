@@ -35,9 +35,13 @@ pub async fn run_and_commit(
     // to retry.
     let _guard = match is_mutating {
         true => Some(
-            timeout(CHANGE_LOCK_TIMEOUT.scaled(), api.change_lock.lock())
-                .await
-                .map_err(|_| throttling_error())?,
+            timeout(
+                CHANGE_LOCK_TIMEOUT.scaled(),
+                api.change_lock
+                    .acquire_many(requester.account_name(&backend.config()), 1),
+            )
+            .await
+            .map_err(|_| throttling_error())?,
         ),
         false => None,
     };

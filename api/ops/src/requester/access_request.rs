@@ -598,10 +598,7 @@ fn identity_policies_use_tags(config: &Config) -> bool {
 
 impl Authorize for AccessRequest {
     fn fair_queue_name(&self, config: &Config) -> String {
-        if self.requester.is_anonymous() {
-            return "*".to_owned();
-        }
-        self.requester.account_name(config)
+        self.requester.share_name(config)
     }
 
     fn check(&self, config: &Config) -> Result<Bucket, AccessError> {

@@ -25,15 +25,15 @@ use tenfour_ops::pace::SlowClientGuard;
 use tenfour_ops::rejection::{Rejection, slow_down};
 use tenfour_ops::transfer::SourceError;
 use tenfour_ops::transient::TransientVerifier;
+use tenfour_ops::user_shares::UserShare;
 use tenfour_types::Scaled;
 use thiserror::Error;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 
 /// Maximum time from the first to the last byte of a body, regardless of its transfer rate.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
-/// A body reserves memory from the shared budget only once it exceeds this size or is complete.
-/// Each connection may therefore hold this many bytes outside the budget.
+/// A body reserves memory from the shared budget only once it exceeds this size, so most requests
+/// never wait for it. Each connection may hold this many bytes outside the budget.
 const UNBUDGETED_BYTES: usize = 64 << 10;
 
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -58,7 +58,7 @@ impl From<BodyError> for Rejection {
 #[derive(Default)]
 pub struct BodyState {
     error: OnceLock<BodyError>,
-    memory_permit: OnceLock<OwnedSemaphorePermit>,
+    memory_permit: OnceLock<UserShare>,
 }
 
 impl BodyState {
@@ -183,11 +183,6 @@ where
         }
         body_bytes.extend_from_slice(&data);
     }
-    if state.memory_permit.get().is_none() {
-        state
-            .reserve_memory(&limits.budget, body_bytes.len() as u64)
-            .await?;
-    }
     progress.mark_drained();
     Ok(body_bytes.into())
 }
@@ -263,30 +258,30 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn memory_is_held_until_state_is_dropped() {
-        let budget = MemoryBudget::new(2 << 10);
-        let open_body = || {
-            let full_body = Full::new(Bytes::from_static(b"hello"));
+    async fn only_large_bodies_hold_memory_until_their_state_is_dropped() {
+        let max_bytes = UNBUDGETED_BYTES as u64 + 1;
+        let budget = MemoryBudget::new(max_bytes);
+        let receive_body = async |len| {
             let limits = BodyLimits {
-                max_bytes: 2 << 10,
+                max_bytes,
                 max_xml_tags: 0,
                 budget: budget.clone(),
             };
-            buffer_and_verify_body(
-                full_body,
+            let (body, state) = buffer_and_verify_body(
+                Full::new(Bytes::from(vec![b'a'; len])),
                 limits,
                 ExpectedDigests::default(),
                 false,
                 BodyProgress::default(),
-            )
+            );
+            body.collect().await.unwrap();
+            state
         };
-        let (first_body, first_state) = open_body();
-        let (second_body, second_state) = open_body();
-        first_body.collect().await.unwrap();
-        second_body.collect().await.unwrap();
+        let large_state = receive_body(UNBUDGETED_BYTES + 1).await;
         assert_eq!(budget.free_bytes(), 0);
-        drop((first_state, second_state));
-        assert_eq!(budget.free_bytes(), 2 << 10);
+        let _small_state = receive_body(UNBUDGETED_BYTES).await;
+        drop(large_state);
+        assert_eq!(budget.free_bytes(), max_bytes);
     }
 
     #[tokio::test]
@@ -323,8 +318,9 @@ mod tests {
             assert_eq!(state.error(), Some(&SourceError::TimedOut.into()));
         };
         let other_request = async {
-            let (other_body, _state) = open_body(s3s::Body::from("hello".to_owned()));
-            assert_eq!(other_body.collect().await.unwrap().to_bytes(), "hello");
+            let text = "a".repeat(UNBUDGETED_BYTES + 1);
+            let (other_body, _state) = open_body(s3s::Body::from(text.clone()));
+            assert_eq!(other_body.collect().await.unwrap().to_bytes(), text);
         };
         futures::join!(stalled_request, other_request);
     }

@@ -96,6 +96,12 @@ impl S3Access for AccessCheck {
     async fn check(&self, context: &mut S3AccessContext<'_>) -> S3Result<()> {
         let requester = resolve_requester(context);
         self.key_usage_recorder.record_use(&requester, "s3");
+        // Count the connection first, because the request keeps it while it waits for a ceiling.
+        if let Some(connection_user) = context.extensions_mut().get::<Arc<ConnectionUser>>() {
+            connection_user
+                .admit(&requester, &self.backend.config())
+                .map_err(to_s3_error)?;
+        }
         tenfour_ops::admit(&*self.backend, &requester, 1)
             .await
             .map_err(to_s3_error)?;
@@ -174,11 +180,6 @@ impl S3Access for AccessCheck {
             )
             .await
             .map_err(to_s3_error)?;
-        if let Some(connection_user) = context.extensions_mut().get::<Arc<ConnectionUser>>() {
-            connection_user
-                .admit(&requester, &self.backend.config())
-                .map_err(to_s3_error)?;
-        }
         context.extensions_mut().insert(access_request);
         if let Some(replica_identity) = replica_identity {
             context.extensions_mut().insert(replica_identity);

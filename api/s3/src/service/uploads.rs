@@ -207,8 +207,8 @@ impl Operations {
             })
         };
         let (put_result, source_version_id) = self
-            .copy_limiter
-            .copy_with_permit(
+            .copier
+            .copy(
                 &*self.backend,
                 &copy_source,
                 &access,

@@ -39,7 +39,8 @@ pub struct QuotaSubject {
     #[arg(long, value_name = "NAME", value_parser = BucketName::new)]
     bucket: Option<BucketName>,
     /// Name or access key of a user. The quota applies to the total of all buckets that the user
-    /// owns. A weight or ceiling applies to the user's requests, and can also be set for a role's ARN.
+    /// owns. A weight or ceiling applies to the user's requests, and can also be set for a role's ARN,
+    /// or for anonymous requests with `'*'`.
     #[arg(long, value_name = "USER")]
     user: Option<String>,
 }
@@ -217,7 +218,7 @@ async fn change_user_quota(
                     ));
                 }
             }
-            // IAM users and roles own no buckets, but can have a share.
+            // IAM users, roles and anonymous clients own no buckets, but can have a share.
             Err(_) if update_quota(Quota::default()).is_unlimited() => {}
             Err(error) => return Err(error),
         }

@@ -28,15 +28,13 @@ use hyper::http::Extensions;
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, StatusCode, Uri};
 use output::{BundleTotals, BundleWriter};
-use parking_lot::Mutex;
 use quick_xml::escape::minimal_escape;
 use request::{BundleOptions, KeyErrorMode};
 use s3s::route::S3Route;
 use s3s::{Body, S3ErrorCode, S3Request, S3Response, S3Result};
 use serde_json::json;
-use std::collections::HashMap;
 use std::io;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_kms::CustomerKey;
 use tenfour_ops::batch::{self, BatchRead, OpenResult};
@@ -60,9 +58,6 @@ const KEYS_PER_BATCH: usize = 256;
 const RESPONSE_TIMEOUT: Duration = Duration::from_mins(15);
 /// Memory budget for all bundles in progress, excluding object data in the gateway's buffer pool.
 const GATEWAY_BUDGET_BYTES: u64 = 1 << 30;
-/// The share of `GATEWAY_BUDGET_BYTES` that one account may hold, so that its stalled bundles do
-/// not block other accounts.
-const ACCOUNT_BUDGET_BYTES: u64 = GATEWAY_BUDGET_BYTES / 2;
 /// Memory charged per bundle for its output buffers and open objects. Each key costs an additional
 /// `KEY_OVERHEAD_BYTES + COPIES_PER_KEY * key.len()` bytes.
 const BUNDLE_OVERHEAD_BYTES: usize = 2 << 20;
@@ -83,9 +78,7 @@ pub struct BundleRoute {
     operations: Operations,
     key_usage_recorder: KeyUsageRecorder,
     request_counters: Arc<RequestCounters>,
-    gateway_budget: MemoryBudget,
-    /// The memory budget of each account that has a bundle in progress.
-    account_budgets: Mutex<HashMap<String, Weak<MemoryBudget>>>,
+    memory_budget: MemoryBudget,
 }
 
 #[async_trait::async_trait]
@@ -115,26 +108,8 @@ impl BundleRoute {
             operations,
             key_usage_recorder,
             request_counters,
-            gateway_budget: MemoryBudget::new(GATEWAY_BUDGET_BYTES),
-            account_budgets: Mutex::default(),
+            memory_budget: MemoryBudget::new(GATEWAY_BUDGET_BYTES),
         }
-    }
-
-    /// Reserves `bytes` from both the account's and the gateway's budget, until the returned guard
-    /// is dropped. Returns `None` on timeout.
-    async fn reserve_memory(&self, account_name: &str, bytes: u64) -> Option<impl Send + use<>> {
-        let account_budget = {
-            let mut budgets = self.account_budgets.lock();
-            budgets.retain(|_, budget| budget.strong_count() > 0);
-            let budget = budgets.get(account_name).and_then(Weak::upgrade);
-            let budget =
-                budget.unwrap_or_else(|| Arc::new(MemoryBudget::new(ACCOUNT_BUDGET_BYTES)));
-            budgets.insert(account_name.to_owned(), Arc::downgrade(&budget));
-            budget
-        };
-        let account_permit = account_budget.acquire(bytes).await?;
-        let gateway_permit = self.gateway_budget.acquire(bytes).await?;
-        Some((gateway_permit, account_permit, account_budget))
     }
 
     async fn respond(
@@ -184,12 +159,9 @@ impl BundleRoute {
             .iter()
             .map(|key| KEY_OVERHEAD_BYTES + COPIES_PER_KEY * key.len());
         let memory_bytes = BUNDLE_OVERHEAD_BYTES + memory_per_key.sum::<usize>();
-        let memory_permit = self
-            .reserve_memory(
-                &requester.account_name(&backend.config()),
-                memory_bytes as u64,
-            )
-            .await;
+        let account_name = requester.account_name(&backend.config());
+        let budget = self.memory_budget.for_user(account_name);
+        let memory_permit = budget.acquire(memory_bytes as u64).await;
         let memory_permit = memory_permit.ok_or_else(slow_down)?;
         let read_request_for_key = |key: &String| {
             let key_access_request = bucket_access_request

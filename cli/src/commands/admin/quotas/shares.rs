@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use tenfour_access::directory::Document as _;
 use tenfour_metadata_client::api::Config;
-use tenfour_ops::requester::iam_directory;
+use tenfour_ops::requester::{ANONYMOUS_SHARE_NAME, iam_directory};
 use tenfour_ops::share::Share;
 use tenfour_report::units::ByteSize;
 use tenfour_types::flow::WEIGHT_MAX;
@@ -79,11 +79,14 @@ fn find_share(config: &Config, account_name: &str) -> Option<Share> {
     Share::all(config).find_map(|(name, share)| (name == account_name).then_some(share))
 }
 
-/// Returns the name under which gateways count a user or role. Also accepts the name of a share
-/// whose user was deleted.
+/// Returns the name under which gateways count a user or role. Also accepts `*`, and the name of
+/// a share whose user was deleted.
 pub(super) fn resolve_account_name(config: &Config, user: &str) -> Result<String> {
     let directory = iam_directory(config);
-    if find_share(config, user).is_some() || directory.roles().any(|role| role.arn() == user) {
+    if user == ANONYMOUS_SHARE_NAME
+        || find_share(config, user).is_some()
+        || directory.roles().any(|role| role.arn() == user)
+    {
         return Ok(user.to_owned());
     }
     let access_key = any_access_key(config, user)?;
