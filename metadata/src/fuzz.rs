@@ -581,7 +581,7 @@ mod tests {
             modified_ms: 300,
             checksums: Vec::new(),
             headers: Headers::default(),
-            body: Body::Extents(Vec::new()),
+            body: Body::Omitted,
         };
         let entry = VersionListEntry::Version(VersionEntry {
             key: "photos/ä".to_owned(),

@@ -133,7 +133,7 @@ mod tests {
             modified_ms: 1_000_900,
             checksums: Vec::new(),
             headers: Headers::default(),
-            body: Body::Extents(Vec::new()),
+            body: Body::Omitted,
         }
     }
 

@@ -43,7 +43,7 @@ pub(super) fn resolve_range(
 fn part_range(view: &ObjectView, part_number: u32) -> Option<(u64, u64)> {
     let size = view.manifest.size;
     match &view.manifest.body {
-        Body::Extents(_) => (part_number == 1).then_some((0, size)),
+        Body::Extents(_) | Body::Chunks | Body::Omitted => (part_number == 1).then_some((0, size)),
         Body::Parts { parts, .. } => {
             let part = parts.first()?;
             let start = view
@@ -75,7 +75,7 @@ mod tests {
             modified_ms: 0,
             checksums: Vec::new(),
             headers: Headers::default(),
-            body: Body::Extents(Vec::new()),
+            body: Body::Omitted,
         };
         let view = ObjectView {
             manifest,

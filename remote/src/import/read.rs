@@ -189,7 +189,7 @@ impl Import {
                 Vec::new()
             },
             headers: head.headers,
-            body: Body::Extents(Vec::new()),
+            body: Body::Omitted,
         };
         let returned_range = if requested_range == ReadRange::Head {
             (0, 0)

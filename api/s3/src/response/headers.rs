@@ -191,7 +191,7 @@ mod tests {
                 ("x-amz-meta-a".into(), "1".into()),
                 ("cache-control".into(), "no-cache".into()),
             ]),
-            body: Body::Extents(Vec::new()),
+            body: Body::Omitted,
         };
         let tags = vec![("a".to_owned(), "b".to_owned())];
         let attributes = Attributes {

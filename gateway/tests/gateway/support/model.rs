@@ -248,7 +248,7 @@ impl Model {
                         _ => WriteError::PreconditionFailed,
                     })?;
                 let (headers, attributes) = split_attributes(headers);
-                let body = Body::Extents(Vec::new());
+                let body = Body::Omitted;
                 let manifest = Manifest {
                     version: command_id,
                     size,

@@ -81,7 +81,8 @@ pub(super) fn extents_of(
     manifest: &Manifest,
 ) -> Result<Vec<Extent>, TableError> {
     match &manifest.body {
-        Body::Extents(_) if chunks::is_chunked(manifest) => {
+        Body::Omitted => Err(super::omitted_body()),
+        Body::Chunks => {
             let chunk_rows = chunks::load(table, manifest.version, (0, manifest.size), usize::MAX)?;
             Ok(chunk_rows.into_iter().flat_map(|row| row.extents).collect())
         }

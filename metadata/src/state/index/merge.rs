@@ -11,7 +11,7 @@ use crate::table::{ScanControl, Space, Table, TableError};
 use tenfour_metadata_client::api::index::{
     CHUNKS_MAX, IndexRejection, IndexReply, IndexSuccess, MergedChunk, UnmergedObject, UnmergedPage,
 };
-use tenfour_types::{BucketId, CommandId, Manifest, ObjectKey, VersionRef};
+use tenfour_types::{Body, BucketId, CommandId, Manifest, ObjectKey, VersionRef};
 
 const OBJECTS_PER_PAGE: usize = 512;
 /// An item of the release queue is rewritten whenever a few of its extents are freed, so it should
@@ -30,7 +30,7 @@ fn find_chunked(
     let found = versions::find_version(table, bucket_and_key, Some(VersionRef::Null))?;
     Ok(found
         .map(|found| found.row.manifest)
-        .filter(|manifest| manifest.version == version && chunks::is_chunked(manifest)))
+        .filter(|manifest| manifest.version == version && manifest.body == Body::Chunks))
 }
 
 pub(super) fn list_unmerged(

@@ -31,7 +31,7 @@ pub(super) fn put(
 ) -> Result<IndexReply, TableError> {
     let Body::Extents(extents) = &manifest.body else {
         return Ok(Err(malformed(
-            "the manifest of a PUT must list stripe extents, not multipart parts",
+            "the manifest of a PUT must list stripe extents",
         )));
     };
     if manifest.version != command_id {

@@ -376,10 +376,10 @@ fn build_object_view(
         segments_in_range(table, &manifest, range)
     })?;
     let part_count = match &manifest.body {
-        Body::Extents(_) => None,
+        Body::Extents(_) | Body::Chunks | Body::Omitted => None,
         Body::Parts { parts, .. } => Some(parts.len() as u32),
     };
-    manifest.body = Body::Extents(Vec::new());
+    manifest.body = Body::Omitted;
     Ok(ObjectView {
         manifest,
         part_count,
@@ -536,7 +536,8 @@ fn collect_segments(
         segments: Vec::new(),
     };
     match &manifest.body {
-        Body::Extents(_) if chunks::is_chunked(manifest) => {
+        Body::Omitted => return Err(super::omitted_body()),
+        Body::Chunks => {
             let range = (range.0, range.1.min(manifest.size));
             for row in chunks::load(table, manifest.version, range, SEGMENTS_MAX)? {
                 collector.offset = row.chunk.offset;

@@ -58,7 +58,7 @@ pub fn relocate_version(
     };
     let (new_row, chunk_rows) = layout_of_copy(later_table, &later_row, &old_row)?;
     let old_extents = extents_of(table, &old_row.manifest)?;
-    let new_extents = if chunks::is_chunked(&new_row.manifest) {
+    let new_extents = if new_row.manifest.body == Body::Chunks {
         let extents = chunk_rows.iter().flat_map(|row| &row.extents);
         extents.copied().collect()
     } else {
@@ -125,7 +125,7 @@ fn layout_of_copy(
     }
     new_row.manifest.version = later.version;
     new_row.manifest.body = later.body.clone();
-    if !chunks::is_chunked(later) {
+    if later.body != Body::Chunks {
         return Ok((new_row, Vec::new()));
     }
     // Like the first append, this discards a checksum of parts.

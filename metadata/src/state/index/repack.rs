@@ -4,7 +4,7 @@
 
 use super::release::queue_data_release;
 use super::versions::{self, FoundVersion};
-use super::{ObjectGroupTxn, check_bucket_and_key, chunks, reject, slots, stripes};
+use super::{ObjectGroupTxn, check_bucket_and_key, reject, slots, stripes};
 use crate::state::keys;
 use crate::state::rows::{self, LeaseRow, ReleaseItem, VersionRow};
 use crate::table::{ScanControl, Space, Table, TableError};
@@ -185,7 +185,10 @@ pub(super) fn switch_to_repacked_extents(
     stripes: &[StripeRow],
 ) -> Result<IndexReply, TableError> {
     reject!(check_bucket_and_key(txn, bucket_and_key)?);
-    let has_old_extents = |found_version: &FoundVersion| matches!(&found_version.row.manifest.body, Body::Extents(extents) if extents == old_extents && !chunks::is_chunked(&found_version.row.manifest));
+    let has_old_extents = |FoundVersion { row, .. }: &FoundVersion| match &row.manifest.body {
+        Body::Extents(extents) => extents == old_extents,
+        _ => false,
+    };
     let Some(found_version) = versions::find_version(txn.table, bucket_and_key, Some(version_ref))?
         .filter(has_old_extents)
     else {

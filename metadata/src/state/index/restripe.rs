@@ -5,7 +5,7 @@
 use super::query::load_part_row;
 use super::release::queue_data_release;
 use super::versions::{self, FoundVersion};
-use super::{ObjectGroupTxn, check_bucket_and_key, chunks, malformed, reject, stripes};
+use super::{ObjectGroupTxn, check_bucket_and_key, malformed, reject, stripes};
 use crate::state::keys;
 use crate::state::rows::{self, LeaseRow, ReleaseItem};
 use crate::table::{Space, TableError};
@@ -29,7 +29,7 @@ pub(super) fn switch_to_restriped_copy(
     let is_source_of_copy = |FoundVersion { row, .. }: &FoundVersion| {
         row.manifest.version == restriped_copy.source_manifest_version
             && !row.attributes.is_marker
-            && !chunks::is_chunked(&row.manifest)
+            && row.manifest.body != Body::Chunks
     };
     let Some(FoundVersion {
         mut row,

@@ -141,7 +141,9 @@ pub const STRIPES_MAX: usize = 4096;
 /// The result of an object lookup.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ObjectView {
-    /// The object's metadata. The manifest's body is empty, because `segments` locate the data.
+    /// The object's metadata. `segments` locate the data, so the body is `Omitted`, except that a
+    /// lookup of one part lists that part.
+    #[serde(deserialize_with = "Manifest::deserialize_looked_up")]
     pub manifest: Manifest,
     /// Number of parts, for a multipart object.
     pub part_count: Option<u32>,
