@@ -184,6 +184,10 @@ pub const SPACE_RECOVERY_LEVEL: Level = Level(6);
 /// From this level on, metadata backups are repaired and moved.
 pub const DURABLE_BACKUPS_LEVEL: Level = Level(6);
 
+/// From this level on, an append's ACL and storage class are checked even if they are the defaults,
+/// and its retry is recognized after the object was encrypted or versioned.
+pub const STRICT_APPEND_LEVEL: Level = Level(6);
+
 /// The number of variants of a serialized enum at each released feature level, starting with
 /// [`Level::FIRST`].
 #[derive(Clone, Copy, Debug)]

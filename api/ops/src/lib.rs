@@ -262,7 +262,7 @@ pub async fn admit(
     if shares.is_empty() {
         return Ok(());
     }
-    let account = share::AccountId::new(&requester.account_name(&backend.config()));
+    let account = share::AccountId::new(&requester.share_name(&backend.config()));
     if shares.get(account).has_ceiling() {
         backend.wait_for_ceilings(account, request_count).await?;
     }

@@ -144,17 +144,24 @@ pub(super) fn device_numa_node(device_name: &str) -> Option<usize> {
 fn try_register_for_windows(
     protection_domain: &Arc<ProtectionDomain>,
     register_pool: impl Fn(Access) -> io::Result<MemoryRegion>,
-) -> Option<MemoryRegion> {
-    let result = MemoryWindow::allocate(protection_domain)
-        .and_then(|_| register_pool(Access::LocalAndWindows));
-    let log_unsupported = |error: &io::Error| {
-        tracing::info!(
-            %error,
-            "the RDMA device does not support memory windows; memory will be registered \
-             separately each time a peer is granted access"
-        );
+) -> io::Result<Option<MemoryRegion>> {
+    let error = match MemoryWindow::allocate(protection_domain) {
+        Ok(_window) => match register_pool(Access::LocalAndWindows) {
+            Ok(region) => return Ok(Some(region)),
+            // The limit on locked memory, which `OpenError::Device` names.
+            Err(error) if matches!(error.raw_os_error(), Some(libc::ENOMEM | libc::EPERM)) => {
+                return Err(error);
+            }
+            Err(error) => error,
+        },
+        Err(error) => error,
     };
-    result.inspect_err(log_unsupported).ok()
+    tracing::info!(
+        %error,
+        "the RDMA device does not support memory windows; memory will be registered \
+         separately each time a peer is granted access"
+    );
+    Ok(None)
 }
 
 /// Lets tests use the hardware code path on a software device.
@@ -223,7 +230,7 @@ impl Device {
         let is_hardware =
             is_hardware || EMULATE_HARDWARE.load(std::sync::atomic::Ordering::Relaxed);
         let region_for_windows = if reports_window_support {
-            try_register_for_windows(&protection_domain, register_pool)
+            try_register_for_windows(&protection_domain, register_pool)?
         } else {
             None
         };

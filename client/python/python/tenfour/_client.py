@@ -754,7 +754,7 @@ class Client:
 
         Offset 0 creates a missing object. The client's retries never duplicate the data. The bucket must not be versioned.
 
-        The options are those of :meth:`put_object`. An existing object rejects ``metadata``, and headers or encryption that differ from its own.
+        The options are those of :meth:`put_object`. An existing object rejects metadata, headers or encryption that differ from its own.
         """
         check_at_least("offset", offset, 0)
         stored_headers = _stored_headers(metadata, content_type, headers, encryption)
@@ -773,7 +773,7 @@ class Client:
         headers: Mapping[str, str] | None = None,
         encryption: Encryption | None = None,
     ) -> Appender:
-        """Opens a stream of appends, with options as for :meth:`append_object`. Opening changes nothing: the first record creates a missing object.
+        """Opens a stream of appends, each with the options of :meth:`append_object`. Opening changes nothing: the first record creates a missing object.
 
         :param offset: The offset of the first record. Defaults to the object's size, or 0 if it is missing.
         :param queue_bytes: How much may be queued behind the request in flight, up to 1 GiB. A larger record is accepted once the queue is empty.
