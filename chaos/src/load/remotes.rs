@@ -287,9 +287,9 @@ impl RemoteWorkload {
                 .all(|original| remaining_replicas.any(|replica| replica == original));
             ensure!(
                 has_all_in_order && (self.is_store_disguised || replicas.len() == originals.len()),
-                "the {} replicas of {key:?} differ from its {} versions",
-                replicas.len(),
-                originals.len()
+                "the replicas of {key:?} differ from its versions; their sizes are {:?} and {:?}",
+                sizes(&replicas),
+                sizes(&originals)
             );
         }
         Ok(())
@@ -319,6 +319,13 @@ impl RemoteWorkload {
         }
         Ok(histories)
     }
+}
+
+fn sizes(history: &[Content]) -> Vec<Option<usize>> {
+    history
+        .iter()
+        .map(|content| content.as_ref().map(Vec::len))
+        .collect()
 }
 
 async fn import_pass(gateway: &Gateway, pass: u64) -> Result<Import> {

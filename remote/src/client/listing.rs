@@ -154,14 +154,7 @@ fn parse_listing(xml: &str, with_versions: bool) -> Option<ListingPage> {
     };
     let entries = elements_with_any_name(xml, ["Contents", "Version", "DeleteMarker"]);
     let mut versions: Vec<ListedVersion> = entries.map(parse_version).collect::<Option<_>>()?;
-    // Sort, because some stores list all delete markers after all versions.
-    let newest_first_rank =
-        |version: &ListedVersion| (!version.is_latest, Reverse(version.modified_ms));
-    versions.sort_by(|a, b| {
-        a.key
-            .cmp(&b.key)
-            .then(newest_first_rank(a).cmp(&newest_first_rank(b)))
-    });
+    sort_newest_first(&mut versions);
     let common_prefixes: Vec<String> = element_contents(xml, "CommonPrefixes")
         .map(|entry| decode_key(entry, "Prefix"))
         .collect::<Option<_>>()?;
@@ -210,6 +203,23 @@ fn parse_listing(xml: &str, with_versions: bool) -> Option<ListingPage> {
     })
 }
 
+/// Sorts a page by key, with each key's newest version first. Timestamps decide only where the
+/// store's own order does not, because they come from the clocks of different servers.
+fn sort_newest_first(versions: &mut [ListedVersion]) {
+    let is_same_kind =
+        |a: &ListedVersion, b: &ListedVersion| a.is_delete_marker == b.is_delete_marker;
+    // Some stores list all delete markers after all versions.
+    let may_be_grouped_by_kind = versions.chunk_by(is_same_kind).count() == 2;
+    versions.sort_by(|a, b| a.key.cmp(&b.key));
+    for history in versions.chunk_by_mut(|a, b| a.key == b.key) {
+        let has_both_kinds = history.chunk_by(is_same_kind).count() > 1;
+        let is_latest_misplaced = history.iter().skip(1).any(|version| version.is_latest);
+        if is_latest_misplaced || (may_be_grouped_by_kind && has_both_kinds) {
+            history.sort_by_key(|version| (!version.is_latest, Reverse(version.modified_ms)));
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -237,6 +247,31 @@ mod tests {
                 ("version-id-marker", "1".to_owned())
             ]
         );
+    }
+
+    #[test]
+    fn order_of_the_store_wins_over_timestamps() {
+        // Each entry is whether it is a delete marker, and its timestamp.
+        let sorted_timestamps = |entries: &[(bool, u64)]| {
+            let to_version = |(index, &(is_delete_marker, modified_ms))| ListedVersion {
+                key: "k".to_owned(),
+                version_id: format!("{index}"),
+                is_latest: index == 0,
+                is_delete_marker,
+                size: 0,
+                etag: None,
+                modified_ms,
+            };
+            let mut versions = Vec::from_iter(entries.iter().enumerate().map(to_version));
+            sort_newest_first(&mut versions);
+            Vec::from_iter(versions.iter().map(|version| version.modified_ms))
+        };
+        let only_objects = [(false, 9), (false, 1), (false, 5)];
+        assert_eq!(sorted_timestamps(&only_objects), [9, 1, 5]);
+        let interleaved = [(false, 9), (true, 1), (false, 5)];
+        assert_eq!(sorted_timestamps(&interleaved), [9, 1, 5]);
+        let markers_last = [(false, 9), (false, 1), (true, 5)];
+        assert_eq!(sorted_timestamps(&markers_last), [9, 5, 1]);
     }
 
     #[test]
