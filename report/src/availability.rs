@@ -1,7 +1,7 @@
 //! Whether a cluster serves reads and writes, and whether it still would without any one host. The
 //! reasons name no addresses, because gateways show them to anonymous health checks.
 
-use crate::disks::unverified_disks;
+use crate::disks::doubtful_disks;
 use crate::model::ClusterHealth;
 use crate::writes::{WriteFailure, find_write_failures};
 use std::collections::BTreeSet;
@@ -21,7 +21,7 @@ pub enum Unavailable {
     MetadataWithoutHost,
     #[error("without one more host, too few would be left to store objects")]
     WritesWithoutHost,
-    #[error("fault tolerance is unknown until disks and misplaced shards have been checked")]
+    #[error("fault tolerance is unknown until disks and shards have been checked or repaired")]
     ToleranceUnknown,
 }
 
@@ -55,8 +55,10 @@ pub fn check_readable_without_host(health: &ClusterHealth) -> Result<(), Unavail
     if host_losses == 0 {
         return Err(Unavailable::ObjectsWithoutHost);
     }
-    let unverified_nodes = unverified_disks(&health.status).map(|(node, _)| node);
-    if host_losses <= BTreeSet::from_iter(unverified_nodes).len()
+    let doubtful_nodes = doubtful_disks(&health.status)
+        .into_iter()
+        .map(|(node, _)| node);
+    if host_losses <= BTreeSet::from_iter(doubtful_nodes).len()
         || !health.stripe_redundancy.has_scanned_all_misplaced
     {
         return Err(Unavailable::ToleranceUnknown);

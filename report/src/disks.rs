@@ -1,6 +1,6 @@
 //! Reports disks that are out of service, with each disk's directory and the reason.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tenfour_metadata_client::api::claims::UnverifiedDisk;
 use tenfour_metadata_client::api::cluster::{ClusterStatus, OfflineDisk};
@@ -127,6 +127,22 @@ pub fn unverified_disks(status: &ClusterStatus) -> impl Iterator<Item = (NodeId,
         .flat_map(|(node_id, disks)| disks.iter().map(|disk| (*node_id, disk)))
         .filter(|(_, disk)| !disk.is_incomplete && status.map.is_usable(disk.disk))
         .map(|(node_id, disk)| (node_id, disk.disk))
+}
+
+/// Returns the disks that count as in service, but may lack shards: the [`unverified_disks`], and
+/// those of nodes with bad shards. A node reports only how many shards are bad, so each is assumed to
+/// be on another disk.
+pub fn doubtful_disks(status: &ClusterStatus) -> BTreeSet<(NodeId, DiskId)> {
+    let mut doubtful_disks = BTreeSet::from_iter(unverified_disks(status));
+    for (node_id, progress) in &status.scrub {
+        let disks = status.map.disks.iter();
+        let disks = disks.filter(|(id, disk)| disk.node == *node_id && status.map.is_usable(**id));
+        let disks = disks.map(|(id, _)| (*node_id, *id));
+        let other_disks = Vec::from_iter(disks.filter(|disk| !doubtful_disks.contains(disk)));
+        let bad_shard_count = progress.pending_rebuilds as usize;
+        doubtful_disks.extend(other_disks.into_iter().take(bad_shard_count));
+    }
+    doubtful_disks
 }
 
 /// Returns one line for each node with [`unverified_disks`].

@@ -9,12 +9,12 @@ use std::time::Duration;
 use tenfour_daemon::connect::unconnected;
 use tenfour_daemon::exit::CheckFailed;
 use tenfour_placement::NodeState;
-use tenfour_report::disks::{describe_offline_disks, unverified_disks};
+use tenfour_report::disks::{describe_offline_disks, doubtful_disks, unverified_disks};
 use tenfour_report::model::{ClusterHealth, HealthTimeLimits};
 use tenfour_report::quorum::unless_outage;
-use tenfour_report::repair;
 use tenfour_report::units::counted;
 use tenfour_report::writes::find_write_failures;
+use tenfour_report::{repair, scrub};
 use tenfour_types::{NodeId, Scaled};
 
 /// Timeout for the whole check. Monitoring systems commonly time out remote checks after 10 s.
@@ -183,16 +183,23 @@ fn find_missing_tolerance(health: &ClusterHealth, required: RequiredTolerance) -
         let shortfall = describe_shortfall("node", tolerated_count, required.node_failures);
         return Some(format!("a metadata backup with missing shards {shortfall}"));
     }
-    let unverified_disks = Vec::from_iter(unverified_disks(&health.status));
-    let unverified_nodes = BTreeSet::from_iter(unverified_disks.iter().map(|(node, _)| node));
-    if machine_losses.saturating_sub(unverified_nodes.len()) < required.node_failures
-        || tolerance.disk_losses.saturating_sub(unverified_disks.len())
+    let doubtful_disks = doubtful_disks(&health.status);
+    let doubtful_nodes = BTreeSet::from_iter(doubtful_disks.iter().map(|(node, _)| node));
+    if machine_losses.saturating_sub(doubtful_nodes.len()) < required.node_failures
+        || tolerance.disk_losses.saturating_sub(doubtful_disks.len())
             < required.disk_failures.unwrap_or(0)
     {
-        return Some(format!(
-            "fault tolerance is unknown until the check of {} for lost shards has finished",
-            counted(unverified_disks.len(), "disk")
-        ));
+        let condition = match unverified_disks(&health.status).count() {
+            0 => format!(
+                "the bad shards on {} have been rebuilt",
+                counted(doubtful_nodes.len(), "node")
+            ),
+            disk_count => format!(
+                "the check of {} for lost shards has finished",
+                counted(disk_count, "disk")
+            ),
+        };
+        return Some(format!("fault tolerance is unknown until {condition}"));
     }
     let is_unknown =
         !health.stripe_redundancy.has_scanned_all_misplaced && health.unavailable_groups.is_empty();
@@ -245,7 +252,9 @@ fn format_failures_suffix(health: &ClusterHealth) -> String {
     for (label, names) in labeled_names.iter().filter(|(_, names)| !names.is_empty()) {
         failures_suffix += &format!("; {label}: {}", names.join(", "));
     }
-    let shards_to_rebuild = repair::total_progress(status).shards_left;
+    let shards_to_rebuild = repair::total_progress(status)
+        .shards_left
+        .max(scrub::total_progress(status).pending_rebuilds);
     if shards_to_rebuild > 0 {
         failures_suffix += &format!("; {shards_to_rebuild} shards still need to be rebuilt");
     }
@@ -257,7 +266,7 @@ mod tests {
     use super::*;
     use std::sync::Arc;
     use tenfour_metadata_client::api::claims::UnverifiedDisk;
-    use tenfour_metadata_client::api::cluster::{ClusterStatus, RepairProgress};
+    use tenfour_metadata_client::api::cluster::{ClusterStatus, RepairProgress, ScrubProgress};
     use tenfour_metadata_client::{GroupStatus, MetadataStatus, ReplicaStatus};
     use tenfour_placement::{ClusterMap, Disk, DiskState, Node, Tolerance, plan};
     use tenfour_report::stripes::StripeRedundancy;
@@ -403,6 +412,22 @@ mod tests {
         assert_eq!(
             failure_message(&health, 1),
             "a metadata backup with missing shards can tolerate no more node failures, but 1 is required"
+        );
+    }
+
+    #[test]
+    fn check_does_not_rely_on_a_node_with_bad_shards() {
+        let mut status = build_cluster_status(14, 14, 0);
+        let progress = ScrubProgress {
+            pending_rebuilds: 5,
+            ..ScrubProgress::default()
+        };
+        status.scrub.insert(NodeId(2), progress);
+        let health = health_with_three_replicas(status);
+        assert!(run_check(&health, 3, Some(3)).is_ok());
+        assert_eq!(
+            failure_message(&health, 4),
+            "fault tolerance is unknown until the bad shards on 1 node have been rebuilt; 5 shards still need to be rebuilt"
         );
     }
 

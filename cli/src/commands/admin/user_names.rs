@@ -39,6 +39,9 @@ fn resolve_access_keys(config: &Config, name_or_key: &str) -> Result<Vec<String>
         {
             bail!("the user {name_or_key} has no access key")
         }
+        0 if name_or_key == "*" => {
+            bail!("`*` stands for anonymous requests, which take only a weight or a ceiling")
+        }
         0 => {
             bail!("no user has the access key or name {name_or_key}: see `tenfour admin user list`")
         }

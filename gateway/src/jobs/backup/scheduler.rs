@@ -244,10 +244,12 @@ impl SchedulerTask {
     fn handle_backup_error(&mut self, backup_number: u64, backup_error: Option<BackupError>) {
         let Some(error) = backup_error else { return };
         // A rejection means that another gateway won the race, so no backoff is needed.
-        if !matches!(error, BackupError::Rejected(_)) {
-            self.observed_backups
-                .record_failure(backup_number, Instant::now());
+        if matches!(error, BackupError::Rejected(_)) {
+            tracing::info!(%error, "discarded a metadata backup");
+            return;
         }
+        self.observed_backups
+            .record_failure(backup_number, Instant::now());
         tracing::warn!(%error, "metadata backup failed; will retry");
     }
 
