@@ -623,7 +623,16 @@ fn client_falls_back_on_a_gateway_of_be64bb09() {
     std::fs::set_permissions(&launcher_path, std::fs::Permissions::from_mode(0o755)).unwrap();
     let env_vars = [("TENFOUR_LAUNCHER", launcher_path.to_str().unwrap())];
     let rdma_address = format!("127.0.0.1:{}", first_free_port(1));
-    let up_args = ["--nodes", "5", "--level", "3", "--rdma", &rdma_address];
+    let up_args = [
+        "--nodes",
+        "5",
+        "--level",
+        "3",
+        "--rdma",
+        &rdma_address,
+        "--region",
+        "us-east-1",
+    ];
     let cluster = TestCluster::try_start(&test_dir, 1, &up_args, &env_vars).unwrap();
     block_on(async {
         assert_fallback_on_old_gateway(&cluster).await;
@@ -783,7 +792,15 @@ fn cluster_keeps_serving_during_upgrade_from_previous_release_and_rollback() {
         ("TENFOUR__GATEWAY__DRAIN", "1s"),
     ];
     let rdma_address = format!("127.0.0.1:{}", first_free_port(2));
-    let up_args = ["--nodes", "5", "--rdma", &rdma_address];
+    // Like every cluster of the release, this one has a region.
+    let up_args = [
+        "--nodes",
+        "5",
+        "--rdma",
+        &rdma_address,
+        "--region",
+        "us-east-1",
+    ];
     let cluster = TestCluster::try_start(&test_dir, 2, &up_args, &env_vars)
         .expect("failed to start a cluster with the released binary");
     let names_for_role = |role: &str, process_count: u32, digit_count: usize| -> Vec<String> {
