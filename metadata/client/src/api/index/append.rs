@@ -56,7 +56,10 @@ pub enum AppendRejection {
     )]
     ChecksumMismatch(ChecksumKind),
     /// Holds the header's name.
-    #[error("An append cannot set {0} on an existing object: send the request without it.")]
+    #[error(
+        "An append cannot set {0} on an existing object. Without it, the appended bytes get the \
+         object's own setting."
+    )]
     ChangesMetadata(String),
     #[error(
         "The existing object was created with a different encryption type or key. An append must \
