@@ -17,7 +17,7 @@ const SHORTAGE_THRESHOLD: Duration = Duration::from_millis(500);
 #[derive(Clone)]
 pub struct MemoryBudget {
     shares: Arc<UserShares>,
-    /// Who is charged. Empty if the sender is unknown.
+    /// The user who is charged for the memory. Empty if the sender is unknown.
     user: String,
     acquire_timeout: Duration,
     shortage_signal: ShortageSignal,
